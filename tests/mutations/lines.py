@@ -53,6 +53,29 @@ LINES: dict[str, LineMutation] = {
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
+    # --- messages and children ---
+    "mail: an unread message is dropped with its job": LineMutation(
+        "P1", "dispatch.unread", "    for letter in kept:", "    for letter in ():", "mail"
+    ),
+    "mail: a merge drops the letters that only the other copy has": LineMutation(
+        "P1", "failover.mail_merge", "if added or removed:", "if False:", "mail"
+    ),
+    "mail: a job that starts afresh keeps the messages that it has read": LineMutation(
+        "P2", "dispatch.remains", "entry.spent.append(letter.id)", "pass", "mail"
+    ),
+    "mail: a cancelled child sends no outcome": LineMutation(
+        "P6",
+        "dispatch.remains",
+        "puts += _pack_outcome(log, record, outcome, entry.at_ms)",
+        "puts += _pack_outcome(log, record, outcome, entry.at_ms) if outcome.status is not Status.CANCELLED else []",
+        "mail",
+    ),
+    "mail: the end of a parent cancels no child": LineMutation(
+        "P6", "dispatch.unread", "now_ms)] if links else []", "now_ms)] if False else []", "mail"
+    ),
+    "mail: a failed parent cancels its children": LineMutation(
+        "P3", "dispatch.remains", "entry.at_ms) if is_final else []", "entry.at_ms)", "mail"
+    ),
     # --- the order of the queue ---
     "the two shards take turns within one task": LineMutation(
         "P2", "jobs.queue", "key in since_ms and since_ms[key] <", "False and since_ms[key] <", "alone"
@@ -442,8 +465,8 @@ LINES: dict[str, LineMutation] = {
     "a workflow misses the success of a step": LineMutation(
         "P1",
         "jobs.apply.runs",
-        "    shard.steps.update(record)\n\n\ndef apply_marked_failed(",
-        "\n\ndef apply_marked_failed(",
+        "    shard.steps.update(record)\n    close_batch(shard)\n",
+        "    close_batch(shard)\n",
         "flowing",
     ),
     "a cleanup step does not wait for the other steps": LineMutation(

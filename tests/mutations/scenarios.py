@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from zhero.sim.environment.routes import NetworkQuality
-from zhero.sim.features import Feature
+from zhero.sim.features import MAIL_FEATURES, Feature
 from zhero.sim.profiles import create_simulation
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
@@ -152,9 +152,11 @@ DISKS = {
 
 
 def create(name: str, seed: int) -> Simulation:
-    """Build a simulation of one of the `SCENARIOS`, or of the profile "small"."""
+    """Build a simulation of one of the `SCENARIOS`, or of the small profile: "small", or "mail" with mailboxes."""
     if name == "small":
         return create_simulation(seed, "all", (), (), "small")
+    if name == "mail":
+        return create_simulation(seed, "some", MAIL_FEATURES, (), "small")
     options = None
     if name == "deaths in parts":
         options = SimOptions.draw(Random(seed), seed)

@@ -72,7 +72,7 @@ def test_generation_that_no_run_has_asked_for_is_detected(monkeypatch):
     monkeypatch.setattr(
         dispositions,
         "start_afresh",
-        lambda log, record, request, now_ms: start_afresh(log, record, request._replace(continuation="9"), now_ms),
+        lambda log, record, request, *rest: start_afresh(log, record, request._replace(continuation="9"), *rest),
     )
     with pytest.raises(InvariantViolation, match="no run has asked for generation 9"):
         simulate(3)

@@ -203,6 +203,23 @@ ADDED_SITUATIONS = {
     ),
     "overrides": ("override set", "override reset", "limit: all permits of an override taken"),
     "items": ("item collected",),
+    "messages": (
+        "queued message received",
+        "plain message received",
+        "duplicate message recognized",
+        "job started by a message",
+        "letter passed to a waiting run",
+        "run suspended until a letter",
+        "wait for a message timed out",
+        "unread message became a failed job",
+        "unread message logged",
+    ),
+    "children": (
+        "outcome of a child saved",
+        "child retried by its parent",
+        "child cancelled with its parent",
+        "doubt about a child",
+    ),
     "slow": ("node became slow",),
     "actions": ("job woken",),
     "steps": (

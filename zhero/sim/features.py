@@ -14,7 +14,7 @@ from ..core.schema.constraints import LimitSpec, UniqueRule
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import FailureHandler, TaskSpec
 from .scenario import Scenario
-from .tasks import MIXED_ENDS, SimTask
+from .tasks import MIXED_ENDS, RunEnd, SimTask
 
 Feature = Literal[
     "cron",
@@ -39,6 +39,8 @@ Feature = Literal[
     "steps",
     "overrides",
     "items",
+    "messages",
+    "children",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -48,6 +50,7 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
+MAIL_FEATURES: tuple[Feature, ...] = ("messages", "children")
 ADDED_FEATURES: tuple[Feature, ...] = (
     "queues",
     "expiry",
@@ -59,6 +62,7 @@ ADDED_FEATURES: tuple[Feature, ...] = (
     "steps",
     "overrides",
     "items",
+    *MAIL_FEATURES,
 )
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
@@ -71,6 +75,7 @@ _MODEL_PROBABILITY = 0.5
 _SHARED_LIMIT = LimitSpec("shared", running=2)
 _BY_TEXT = ("text",)
 _NOTIFY = FailureHandler("notify", ("job_id", "error"))
+_MAIL_ENDS: tuple[tuple[RunEnd, int], ...] = (("done", 6), ("raise", 2), ("continue", 2))
 
 FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
     "cron": (
@@ -160,6 +165,12 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
             TaskSpec("upload", limits=(LimitSpec("upload()", running=5),), batch_size=3, batch_wait_ms=100),
             run_ms=(5, 200),
         ),
+    ),
+    "messages": (SimTask(TaskSpec("cart"), run_ms=(0, 300), ends=_MAIL_ENDS, retries=1, uses_mail=True),),
+    "children": (
+        SimTask(TaskSpec("order"), run_ms=(0, 100), ends=_MAIL_ENDS, retries=1, backoff_ms=(1, 2_000), uses_mail=True),
+        SimTask(TaskSpec("pack"), run_ms=(0, 800), ends=(("done", 3), ("raise", 1)), uses_mail=True),
+        SimTask(TaskSpec("confirm"), uses_mail=True),
     ),
     "handlers": (
         SimTask(

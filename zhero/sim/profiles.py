@@ -12,7 +12,7 @@ from typing import Literal
 from ..core.limits import Limits
 from ..core.schema.values import TaskSpec
 from .bounds import draw_bounds
-from .features import Feature
+from .features import MAIL_FEATURES, Feature
 from .scenario import DiskScenario, Scenario
 from .simulation import DiskMode, Simulation
 from .tasks import SimTask
@@ -35,8 +35,17 @@ _TASKS = (
 _PERIODIC_TASK = SimTask(TaskSpec("tick", frequency_ms=3_000), run_ms=(0, 1_000))
 _FAULTS = ("crash", "leave", "pause", "block", "cut", "one-way cut", "split", "loss")
 _OUTAGES = ("blackout", "power cut", "power cut of a host", "slow disk", "full disk", "damage")
-_FEATURE_PROBABILITIES: dict[Feature, float] = {"steps": 0.5, "shared": 0.5, "limits": 0.4, "deploys": 0.3}
+_FEATURE_PROBABILITIES: dict[Feature, float] = {
+    "steps": 0.5,
+    "shared": 0.5,
+    "limits": 0.4,
+    "deploys": 0.3,
+    "messages": 0.5,
+    "children": 0.5,
+}
 """The features that a small seed draws, each with its probability."""
+_FULL_QUEUE_PROBABILITY = 0.2
+"""The share of the seeds with messages or children in which waiting jobs can fill the queue."""
 
 
 def create_simulation(
@@ -56,6 +65,8 @@ def create_simulation(
     has_disks = rng.random() < {"none": 0, "some": 0.8, "all": 1}[disks]
     if features is None:
         features = _draw_features(seed, has_disks=has_disks)
+    if set(MAIL_FEATURES) & {*features} and Random(f"full queue of {seed}").random() < _FULL_QUEUE_PROBABILITY:
+        options = replace(options, limits=replace(options.limits, jobs_max=3))
     return Simulation(
         seed,
         options=options,

@@ -38,7 +38,8 @@ from .faults.killers import KillerJob
 from .faults.liveness import LivenessPhase
 from .faults.neighbours import Neighbours
 from .faults.outages import OutageInjector
-from .features import ALL_FEATURES, Feature, draw_features
+from .features import ALL_FEATURES, MAIL_FEATURES, Feature, draw_features
+from .mail.callers import CALL_EVERY_MS, MailCallers
 from .processes.address import SimAddress, draw_zones
 from .processes.callers import SimClient, SimLocalCaller
 from .processes.node import SimNode, SimObserver
@@ -174,6 +175,7 @@ class Simulation:
         self._has_callers = generates_load and not scenario.idle
         self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)
         self.clients = self._draw_clients()
+        self._mail_callers = MailCallers(self) if set(MAIL_FEATURES) & {*self.features} else None
         self._load_ends_us = 0
 
     def wall_clock_ms(self, address: str) -> int | None:
@@ -449,6 +451,8 @@ class Simulation:
             self._repeat_during_load(self.options.reload_every_ms, self._reload_tasks)
             self._repeat_during_load(5_000, self._resize_executor)
             self._repeat_during_load(DEPLOY_EVERY_MS if "deploys" in self.features else 0, self.deployer.deploy)
+            if self._mail_callers is not None:
+                self._repeat_during_load(CALL_EVERY_MS, self._mail_callers.call)
         if self.generates_load:
             self.faults.start()
             self.outages.start()
@@ -527,6 +531,8 @@ class Simulation:
         Raises:
             InvariantViolation: The nodes disagree, or a job never finishes.
         """
+        if self._mail_callers is not None:
+            self._mail_callers.release_receivers()
         LivenessPhase(self).run()
 
     # --- load -----------------------------------------------------------------------------------------------------

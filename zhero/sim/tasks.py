@@ -44,6 +44,7 @@ class SimTask:
         stoppable: Whether the executor can interrupt a run.
         checkpoints: The number of checkpoints that each run saves.
         has_steps: Whether the checkpoints are appends to a step record.
+        uses_mail: Whether the task belongs to `mail/`, which enqueues its jobs and may have code for them.
     """
 
     spec: TaskSpec
@@ -54,6 +55,7 @@ class SimTask:
     stoppable: bool = True
     checkpoints: int = 0
     has_steps: bool = False
+    uses_mail: bool = False
 
     def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
         """Randomly choose the duration and the outcome of one attempt of a job.
@@ -63,24 +65,26 @@ class SimTask:
         """
         duration_ms = rng.randint(*self.run_ms)
         (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
+        return duration_ms, self.report(end, run, rng)
+
+    def report(self, end: RunEnd, run: Run, rng: Random) -> RunReport:
+        """Return the report of a run that ends in this way."""
         if end == "done":
             result = encode({"by": run.attempt, "of": rng.getrandbits(16)}, "result")
-            return duration_ms, RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
+            return RunReport(run.job, run.attempt, Disposition.DONE, Outcome(Status.SUCCEEDED, result))
         if end in _SNOOZE_KIND:
-            return duration_ms, snooze_report(run, _SNOOZE_KIND[end], rng.randint(*self.backoff_ms))
+            return snooze_report(run, _SNOOZE_KIND[end], rng.randint(*self.backoff_ms))
         if end == "continue":
-            return duration_ms, _continue_report(run)
+            return _continue_report(run)
         if end == "discard":
             outcome = Outcome(Status.DISCARDED, failure=Failure("Discard", "never"))
-            return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
+            return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
         outcome = Outcome(
             _FAILURE_STATUS[cast(Any, end)], failure=Failure("ValueError", f"run {run.attempt} went wrong")
         )
         if run.tries <= self.retries:
-            return duration_ms, RunReport(
-                run.job, run.attempt, Disposition.RETRY, outcome, rng.randint(*self.backoff_ms)
-            )
-        return duration_ms, RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
+            return RunReport(run.job, run.attempt, Disposition.RETRY, outcome, rng.randint(*self.backoff_ms))
+        return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
 
 
 def snooze_report(run: Run, kind: str, delay_ms: int) -> RunReport:

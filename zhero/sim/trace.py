@@ -40,6 +40,7 @@ from ..core.schema.events import (
     SuspicionCleared,
 )
 from ..core.schema.ids import JobId
+from ..core.schema.mail import Letter, Mailbox
 from ..core.schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..core.schema.messages import Frame
 from ..core.schema.requests import AbandonRequest, Answer, Call, ClientResponse, JobList
@@ -219,6 +220,10 @@ def format_value(value: Any, max_items: int = _LIST_MAX_COUNT) -> str:
         )
     if isinstance(value, Header):
         return f"{value.task}/{value.scope}/{value.priority}"
+    if isinstance(value, Mailbox):
+        return format_value([*value], max_items)
+    if isinstance(value, Letter):
+        return f"<{value.kind.value} {format_job_id(value.job or value.id)}>"
     if isinstance(value, bytes):
         return f"{len(value)}B:{value[:_BYTES_MAX].hex()}"
     if isinstance(value, int) and not isinstance(value, bool) and value >> _JOB_BITS_MIN > 0:

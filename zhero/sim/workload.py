@@ -198,6 +198,7 @@ class Workload:
             sim_task
             for sim_task in self.sim_tasks
             if not sim_task.spec.is_periodic and sim_task.spec.name not in (WORKFLOW_TASK, SCHEDULE_TASK, *handlers)
+            if not sim_task.uses_mail
         ]
         self._periodic = [sim_task.spec.name for sim_task in self.sim_tasks if sim_task.spec.is_periodic]
         generators: list[tuple[Callable[[IdSource], Call], float]] = [
@@ -243,8 +244,8 @@ class Workload:
             generators.append((self._enqueue_over_limit, 4))
         self._features = features
         added_features: list[Feature] = [feature for feature in ADDED_FEATURES if feature in features]
-        added = [task.spec.name for feature in added_features for task in FEATURE_TASKS.get(feature, ())]
-        self._with_options = [name for name in added if name not in handlers]
+        added = [task for feature in added_features for task in FEATURE_TASKS.get(feature, ())]
+        self._with_options = [task.spec.name for task in added if not (task.uses_mail or task.spec.name in handlers)]
         if self._with_options:
             generators.append((self._enqueue_with_options, 3 * len(self._with_options) + 4))
         if not is_single_node and any(sim_task.spec.name == WORKFLOW_TASK for sim_task in self.sim_tasks):

@@ -15,7 +15,7 @@ from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFailed, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.overrides import SetLimit
-from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint
+from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint, SendMail, TendChildren
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
@@ -26,6 +26,7 @@ from ..trace import ACCEPTED_LOCALLY, InvariantViolation, TraceStep
 from .broadcasts import BroadcastChecker
 from .changes import ChangeChecker
 from .checkpoints import CheckpointChecker
+from .children import ChildChecker
 from .copies import JobCopies
 from .crashes import CrashChecker
 from .definitions import DefinitionHistory
@@ -41,6 +42,7 @@ from .job_history import JobHistories, ObservedRun
 from .limits import LimitChecker
 from .loss_reports import LossReportChecker
 from .losses import LossChecker
+from .messages import MessageChecker
 from .occurrences import OccurrenceChecker
 from .order import OrderChecker
 from .origins import OriginChecker
@@ -105,7 +107,9 @@ class ClusterChecker:
         self.stopping_checker = StoppingChecker(specs, coverage)
         self.origin_checker = OriginChecker()
         self.fencing_checker = FencingChecker()
-        changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
+        changing_tasks = [
+            task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints or task.uses_mail
+        ]
         self.change_checker = ChangeChecker(
             changing_tasks, limit_checker.backups, histories, staleness, self.hold_checker, coverage
         )
@@ -119,6 +123,8 @@ class ClusterChecker:
         self.queue_checker = QueueChecker(definitions, failover_us, coverage)
         self.expiry_checker = ExpiryChecker(specs, fault_history, scenario, coverage)
         self.failure_handler_checker = FailureHandlerChecker(specs, histories, coverage)
+        self.message_checker = MessageChecker(histories, staleness, limit_checker, coverage)
+        self.child_checker = ChildChecker(histories, staleness, self.loss_checker, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -180,6 +186,8 @@ class ClusterChecker:
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         self.failure_handler_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
+        self.message_checker.after_step(step)
+        self.child_checker.after_step(step)
         self.precondition_checker.after_step(node, step)
         self._repeated_calls.after_step(node, step)
         self.limit_checker.after_step(node, step)
@@ -199,12 +207,13 @@ class ClusterChecker:
             self.broadcast_checker.on_answer(answer, step.at_us)
             self.checkpoint_checker.on_answer(call, answer, since_us, step.at_us)
             self.unique_checker.on_answer(call, answer)
+            self.message_checker.on_answer(call, answer, step.at_us)
             self.dynamic_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(call, SetLimit):
                 self.override_checker.on_answer(node, caller, call, answer, step.at_us)
-            elif isinstance(answer, Accepted):
+            elif isinstance(answer, Accepted) and not isinstance(call, SendMail | TendChildren):
                 self.precondition_checker.on_accepted(
                     node, answer, step.at_us, is_local=step.method == ACCEPTED_LOCALLY
                 )

@@ -7,16 +7,28 @@ whether a history is valid.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ...codec.matching import unique_key
 from ...core.jobs.lineage import log_id_of
 from ...core.schema.constraints import UniqueKey, UniqueRule
 from ...core.schema.effects import Caller, Emit, Persist
-from ...core.schema.entries import Adopted, Assigned, Done, Due, Entry, Imported, Put, Revived, ScheduleAdvanced
+from ...core.schema.entries import (
+    Adopted,
+    Assigned,
+    Delivered,
+    Done,
+    Due,
+    Entry,
+    Imported,
+    Put,
+    Revived,
+    ScheduleAdvanced,
+)
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, reissued_id, step_id
 from ...core.schema.journal import AppendToSegment, CompactSegment, JournalOp
+from ...core.schema.mail import AWAITED_PREFIX, NO_MAIL, Mailbox, has_awaited_letter
 from ...core.schema.members import Incarnation
 from ...core.schema.requests import (
     AbandonRequest,
@@ -31,6 +43,7 @@ from ...core.schema.requests import (
     Refusal,
     Refused,
     RetryFailedJob,
+    SendMail,
     WakeJob,
 )
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
@@ -251,6 +264,11 @@ class JobHistories:
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
+        self.started: dict[
+            JobId, list[JobId]
+        ] = {}  # the first job with a custom id -> those that messages have started
+        self._starts: dict[str, Enqueue] = {}  # custom id -> the call with which messages start its jobs
+        self._mailboxes: dict[JobId, Mailbox] = {}  # every letter that a job has got on any primary
         self._unseen: dict[JobId, JobHistory] = {}  # the log entries of jobs whose history begins with their first run
 
     def first_name(self, task: str) -> str:
@@ -274,7 +292,9 @@ class JobHistories:
             if isinstance(call, Enqueue):
                 self._on_enqueue(node, call, step.at_us)
                 continue
-            if isinstance(call, CancelJob):
+            if isinstance(call, SendMail) and call.start is not None:
+                self._starts[call.start.key] = call.start
+            elif isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
                 self._request_cancel_of_successors(call.job, step.at_us)
             elif isinstance(call, RetryFailedJob):
@@ -304,6 +324,10 @@ class JobHistories:
                     self.jobs[record.job].was_in_doubt = True
             if isinstance(entry, Put) and entry.header.unique is not None:
                 self._record_reissue(entry, entry.header.unique)
+            if isinstance(entry, Put) and entry.header.key in self._starts:
+                self._record_start(node, entry, step.at_us)
+            elif isinstance(entry, Delivered):
+                self._mailboxes[entry.job] = self._mailboxes.get(entry.job, NO_MAIL).changed(entry.letters)
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Due) and entry.is_woken:
@@ -376,6 +400,23 @@ class JobHistories:
         """
         is_named = not self._wake_attempts.get(job, {0}).isdisjoint((0, attempt))
         return is_named and any(at_us >= since_us for at_us in self.wakes_us.get(job, ()))
+
+    def has_unseen_letter(self, report: RunReport) -> bool:
+        """Return whether a run was suspended until a letter, and its job has got one that the run has not seen."""
+        awaited, mailbox = report.outcome.result, self._mailboxes.get(report.job, NO_MAIL)
+        return awaited.startswith(AWAITED_PREFIX) and has_awaited_letter(awaited, mailbox, mailbox)
+
+    def uses_mail(self, job: JobId) -> bool:
+        return job in self._mailboxes
+
+    def _record_start(self, node: SimNode, entry: Put, at_us: int) -> None:
+        """Record a job that a message has started, as if the `start` of that message had enqueued it."""
+        ((job, _),), call = entry.jobs, self._starts[entry.header.key]
+        first, params = call.jobs[0]
+        self._on_enqueue(node, replace(call, jobs=[(job, params)]), at_us)
+        self._mailboxes[job] = self._mailboxes.get(job, NO_MAIL).changed([*entry.mailbox])
+        self.started.setdefault(first, []).append(job)
+        self._coverage["job started by a message"] += 1
 
     def _record_reissue(self, entry: Put, unique: UniqueKey) -> None:
         """Create the history of a job that a merge has enqueued for a call whose own job had finished."""

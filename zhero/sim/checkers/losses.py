@@ -198,6 +198,10 @@ class LossChecker:
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
         if info.state is JobState.HELD:
             return info.node is not None and any(self._has_state_of(node, info.node, job) for node in live_nodes)
+        record = log.shard.jobs.peek_record(job)
+        links = record.mailbox.open_links() if record is not None and info.state is JobState.DELAYED else []
+        if any(self.is_stuck(live_nodes, letter.job) for letter in links):
+            return False  # A parent waits for its children.
         wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job, StartForecast())
         if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.HELD:
             return self._can_progress(live_nodes, primary, wait.job)  # A held job keeps its turn.

@@ -10,7 +10,7 @@ from ...core.jobs.lineage import INDEX_BITS, covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted
 from ...core.schema.ids import JobId
-from ...core.schema.stored_as_jobs import RESTORE_TASK, SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 
@@ -21,6 +21,7 @@ class OriginChecker:
     def __init__(self) -> None:
         self._unfinished: dict[JobId, list[int]] = {}  # A repeated enqueue call can give a job several origins.
         self._finished: set[JobId] = set()
+        self._parcels: set[JobId] = set()
         self._transferred: dict[JobId, list[int]] = {}  # The first origins of the unfinished jobs that have left.
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
@@ -35,6 +36,7 @@ class OriginChecker:
             # The jobs of a dynamic schedule are removed without finishing, when a change makes them obsolete. So
             # are the rows in which the owner stages an import.
             if isinstance(entry, Put) and entry.header.task not in (SCHEDULE_TASK, RESTORE_TASK):
+                self._parcels.update(job for job, _ in entry.jobs if entry.header.task == MESSAGE_TASK)
                 origins = shards[name].lineage.origins if name in shards else {}
                 # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
@@ -50,6 +52,9 @@ class OriginChecker:
                     self._transferred[job] = self._unfinished.pop(job)
             elif isinstance(entry, Imported | Moved | PrimaryRejoined):
                 must_check = True
+                # A parcel ends with its removal. `messages.py` and `children.py` check that its errand was done.
+                for job in self._parcels.intersection(entry.jobs) if isinstance(entry, Moved) else ():
+                    self._unfinished.pop(job, None)
         for name, shard in shards.items() if must_check else ():
             for job, job_origins in self._unfinished.items():
                 if job not in shard and any(covers(shard.lineage.known, origin) for origin in job_origins):

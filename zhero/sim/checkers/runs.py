@@ -436,6 +436,8 @@ class RunChecker:
             return False
         if self._histories.was_woken(run.run.job, run.ended_us, run.run.attempt):
             return True
+        if self._histories.has_unseen_letter(run.report):
+            return True
         return at_us - run.ended_us >= self._min_duration_us(max(1, run.report.delay_ms))
 
     def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:

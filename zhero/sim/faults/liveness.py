@@ -253,7 +253,10 @@ class LivenessPhase:
         for node in simulation.live_nodes:
             if node.observed.is_leaving:
                 raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
+        self._await_no_violation(lambda: cluster_checker.child_checker.find_leftover(simulation.live_nodes))
+        simulation.run_until(simulation.now_us + max_us, is_done)  # The last parcels may have started jobs.
         loss_checker.check(simulation.live_nodes)
+        cluster_checker.message_checker.check_all_settled(simulation.live_nodes, simulation.now_us)
         cluster_checker.failure_handler_checker.check_failed_jobs(simulation.live_nodes)
         unanswered = reply_checker.find_unanswered(simulation.live_nodes)
         if unanswered is not None:

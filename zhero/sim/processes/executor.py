@@ -28,6 +28,8 @@ from ...core.schema.values import (
     interrupted_report,
 )
 from ..environment.routes import CallLater
+from ..mail.code import TASK_CODE
+from ..mail.runs import MailRun, RunDriver
 from ..tasks import SimTask
 from ..trace import InvariantViolation
 from .pools import SimPools
@@ -245,8 +247,20 @@ class SimExecutor:
         sim_task = self._sim_tasks[run.header.task]
         duration_ms, finished = sim_task.draw_run(run, self._rng)
         part_us = (duration_ms * 1000 + self._rng.randint(0, 999)) // (sim_task.checkpoints + 1)
-        self._continue_run(run, finished, part_us, sim_task.checkpoints)
+        if sim_task.uses_mail and run.header.task in TASK_CODE:
+            self._run_code(run, sim_task, finished, part_us)
+        else:
+            self._continue_run(run, finished, part_us, sim_task.checkpoints)
         self._wake()
+
+    def _run_code(self, run: Run, sim_task: SimTask, finished: RunReport, last_part_us: int) -> None:
+        """Run the code of a job that uses its mailbox. Letters can still arrive in the part that follows it."""
+
+        def finish(report: RunReport | None) -> None:
+            self._continue_run(run, report or finished, last_part_us, 0)
+
+        code = TASK_CODE[run.header.task](MailRun(run, sim_task, self._rng, self._coverage))
+        RunDriver(code, self._rng, self._call_later, self._ask, partial(self.is_running, run), finish).advance()
 
     def _continue_run(self, run: Run, finished: RunReport, part_us: int, checkpoints_left: int) -> None:
         """Run a job for `part_us`. Then save a checkpoint and wait for the reply, or finish the run."""

@@ -90,8 +90,11 @@ _STEPS_PER_PAIR = 300
 _EXIT_DELAY_MAX_US = 300_000
 _CHECK_EVERY = 16
 _MORE_SHARE = 0.25
-_DISK_FAILURE_CALL_REF = -1
-"""The id of the `Leave` call that a node sends to its own engine in order to shut down after a disk failure."""
+_DISK_FAILURE_CALL_REF = 1 << 32
+"""The id of the `Leave` call that a node sends to its own engine in order to shut down after a disk failure.
+
+The calls of jobs have the following ids. Negative ids belong to the engine's own calls.
+"""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
 CODEC = replace(for_engine.CODEC, calendar=next_cron_time, earlier_keys_of=NO_CODEC.earlier_keys_of)
 
@@ -249,7 +252,7 @@ class SimNode:
             workers,
             options.window,
             self._on_run,
-            self._ask,
+            self.ask,
             pools,
             simulation.coverage,
         )
@@ -413,11 +416,12 @@ class SimNode:
             return self.engine.call(ref, call, now_ms)
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
 
-    def _ask(self, call: Call, on_answer: Callable[[Answer], None]) -> None:
-        """Make a call for a job of the executor."""
-        self._last_job_call_ref -= 1
-        self._job_calls[self._last_job_call_ref] = on_answer
-        self.call(self._last_job_call_ref, call)
+    def ask(self, call: Call, on_answer: Callable[[Answer], None]) -> Callable[[], None]:
+        """Make a call whose reply goes to `on_answer`. Return a function that abandons the call."""
+        self._last_job_call_ref = ref = self._last_job_call_ref + 1
+        self._job_calls[ref] = on_answer
+        self.call(ref, call)
+        return lambda: self.abandon_call(ref)
 
     def abandon_call(self, ref: int) -> None:
         """Notify the engine that a local caller no longer waits for the reply to a call."""

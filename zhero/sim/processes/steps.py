@@ -10,8 +10,8 @@ from ...core.schema.values import JOB_SLEEPING, JOB_WAITING, STEP_RECORD_PREFIX,
 from ..environment.routes import CallLater
 from ..tasks import snooze_report
 
-Ask = Callable[[Call, Callable[[Answer], None]], None]
-"""A function that makes a call on the executor's node, and passes the engine's reply to its second argument."""
+Ask = Callable[[Call, Callable[[Answer], None]], Callable[[], None]]
+"""A function that makes a call on the executor's node. See `SimNode.ask`."""
 
 _STORED = ActionResult(True)
 _RESUME_MS = 1_000
@@ -63,4 +63,7 @@ class SimSteps:
         def on_answer(answer: Answer) -> None:
             self._coverage[f"{situation} {'accepted' if answer == _STORED else 'refused'}"] += 1
 
-        self._call_later(self._rng.randint(0, self._rng.choice(_DELAYS_US)), lambda: self._ask(call, on_answer))
+        def send() -> None:
+            self._ask(call, on_answer)
+
+        self._call_later(self._rng.randint(0, self._rng.choice(_DELAYS_US)), send)

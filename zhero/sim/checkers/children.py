@@ -1,0 +1,130 @@
+"""Checks that every parent finishes, and that a child is cancelled exactly if it has a cause (guarantees P3 and P6).
+
+The causes are a call that names the child, and the end of the parent's generation: the parent has succeeded, was
+cancelled or discarded, or has started afresh. A failure of the parent is no cause, and neither is any fault.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from ...codec.values import decode
+from ...core.schema.continuations import continuation_of
+from ...core.schema.entries import CancelRequested, Done, Entry, FailedJobRemoved, Imported, Replaced
+from ...core.schema.ids import JobId
+from ...core.schema.records import JobRecord
+from ...core.schema.requests import ChildAction, Enqueue, TendChildren
+from ...core.schema.stored_as_jobs import MESSAGE_TASK
+from ...core.schema.values import JobState, Status
+from ..processes.node import SimNode
+from ..trace import InvariantViolation, TraceStep
+from .job_history import JobHistories
+from .losses import LossChecker
+from .staleness import Staleness
+
+_FAILURES = (Status.FAILED, Status.CRASHED)
+_ENDED = 1 << 60
+"""The generation of a parent that has ended."""
+
+
+def stored_records(nodes: Iterable[SimNode]) -> list[tuple[SimNode, JobRecord]]:
+    """Return the unfinished and failed jobs that have a record of their own, each with its primary."""
+    stores = [(node, log.shard.jobs) for node in nodes for log in node.engine.status.shards]
+    return [(node, record) for node, store in stores for record in (*store.records.values(), *store.dead.values())]
+
+
+@dataclass(slots=True)
+class _Child:
+    parent: JobId
+    generation: int
+    enqueued_us: int
+    is_given_up: bool = False
+
+
+class ChildChecker:
+    """A checker that follows the children of each parent."""
+
+    def __init__(
+        self, histories: JobHistories, staleness: Staleness, losses: LossChecker, coverage: Counter[str]
+    ) -> None:
+        self._histories = histories
+        self._staleness = staleness
+        self._losses = losses
+        self._coverage = coverage
+        self._children: dict[JobId, _Child] = {}
+        self._generations: dict[JobId, int] = {}  # parent -> the latest generation that any primary has logged
+
+    def after_step(self, step: TraceStep) -> None:
+        """Record new children and ended parents, and check each cancellation. Call this after the step is recorded.
+
+        Raises:
+            InvariantViolation: A child is cancelled without a cause.
+        """
+        for _, call in step.calls:
+            if isinstance(call, Enqueue) and call.parent:
+                ((job, params),) = call.jobs
+                self._children.setdefault(job, _Child(call.parent, decode(params)["generation"], step.at_us))
+                self._generations.setdefault(call.parent, 0)
+            elif isinstance(call, TendChildren) and call.action is ChildAction.CANCEL:
+                for job, _ in call.children:
+                    self._children[job].is_given_up = True
+        for _, entry in step.entries:
+            self._record_generations(entry)
+            for job in filter(self._children.__contains__, _cancelled_by(entry)):
+                self._on_cancelled(job, step.at_us)
+
+    def _record_generations(self, entry: Entry) -> None:
+        if isinstance(entry, Done):
+            # A merge that copies a failed job logs its failure in this form too.
+            ends = zip(entry.jobs, entry.outcomes, strict=True)
+            self._generations |= {job: _ENDED for job, it in ends if it.status not in _FAILURES}
+        elif isinstance(entry, FailedJobRemoved):
+            self._generations[entry.job] = _ENDED
+        elif isinstance(entry, Replaced) and entry.header is not None:
+            generation = continuation_of(entry.header.carried).generation
+            self._generations[entry.job] = max(generation, self._generations.get(entry.job, 0))
+
+    def _on_cancelled(self, job: JobId, at_us: int) -> None:
+        child, history = self._children[job], self._histories.jobs[job]
+        has_parent_ended = self._generations[child.parent] > child.generation
+        is_named = history.cancel_requested_us or history.was_discard_requested or child.is_given_up
+        self._coverage["child cancelled with its parent"] += has_parent_ended and not is_named
+        if not (has_parent_ended or is_named):
+            raise InvariantViolation("P3: a child was cancelled without a cause", job, child.parent)
+        history.cancel_requested_us = history.cancel_requested_us or at_us
+
+    def must_be_cancelled(self, job: JobId, live_nodes: list[SimNode]) -> bool:
+        """Return whether a job is a child whose parent has ended, and no fault can have destroyed the link to it."""
+        if (child := self._children.get(job)) is None or self._generations[child.parent] <= child.generation:
+            return False
+        parents = [record for _, record in stored_records(live_nodes) if record.job == child.parent]
+        if any(continuation_of(record.header.carried).generation <= child.generation for record in parents):
+            return False  # A fault has undone the end.
+        return not self._find_loss(child)
+
+    def _find_loss(self, child: _Child) -> str:
+        return self._staleness.find_loss(child.enqueued_us, self._histories.default_backups, _ENDED)
+
+    def find_leftover(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
+        """Return an error if a parent, a parcel or the child of an ended parent is left, or else None."""
+        for _, record in stored_records(live_nodes):
+            job = record.job
+            if record.state in (JobState.DEAD, JobState.HELD):
+                continue
+            if record.header.task == MESSAGE_TASK:
+                return InvariantViolation("P6: a parcel was never delivered", job)
+            if self.must_be_cancelled(job, live_nodes):
+                return InvariantViolation("P6: a child has outlived its parent", job, self._children[job].parent)
+            if record.mailbox.open_links() and not self._losses.is_stuck(live_nodes, job):
+                children = [letter.job for letter in record.mailbox.open_links()]
+                return InvariantViolation("P6: a parent never finished", job, *children)
+        return None
+
+
+def _cancelled_by(entry: Entry) -> Iterator[JobId]:
+    if isinstance(entry, CancelRequested):
+        yield entry.job
+    elif isinstance(entry, Done):
+        yield from [job for job, it in zip(entry.jobs, entry.outcomes, strict=True) if it.status is Status.CANCELLED]
+    elif isinstance(entry, Imported):  # The owner stores such a result for a child that does not exist yet.
+        yield from [item.job for item in entry.chunk.results if item.outcome.status is Status.CANCELLED]

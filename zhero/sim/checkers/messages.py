@@ -1,0 +1,157 @@
+"""Checks that every accepted message is received once, or is reported as unread (guarantees P1, P2 and P7).
+
+- A message is *received* when a primary logs the step that has taken it. Two confirmed steps take one message only if
+  their primaries were apart, or the first step was lost with all its copies.
+- A queued message that its job has not received becomes a failed job, or stays with its job if that has failed.
+- An event alone reports a plain message, or a message whose job a caller has cancelled or discarded.
+
+The value of a message identifies it.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from ...codec.step_record import CallId, read_entries
+from ...core.limits import Limits
+from ...core.schema.effects import Emit
+from ...core.schema.entries import CheckpointSaved, Put
+from ...core.schema.events import MessagesUnread
+from ...core.schema.ids import JobId, format_job_id
+from ...core.schema.mail import MESSAGE_KINDS, Letter, LetterKind
+from ...core.schema.payloads import NO_PARAMS
+from ...core.schema.requests import Accepted, ActionResult, Answer, Call, SaveCheckpoint, SendMail
+from ...core.schema.stored_as_jobs import MESSAGE_TASK
+from ...core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
+from ..coverage import count_exemption
+from ..processes.node import SimNode
+from ..trace import InvariantViolation, TraceStep
+from .children import stored_records
+from .job_history import JobHistories
+from .staleness import Staleness
+
+
+@dataclass(slots=True)
+class _Message:
+    """What has become of one message.
+
+    Attributes:
+        job: The job to which the message was sent. With a custom id, that is the first job with the id.
+        is_settled: Whether a job has received the message, or a failed job keeps it.
+        takers: The jobs and calls whose steps with this message were confirmed, each with the time.
+    """
+
+    job: JobId
+    letter: Letter
+    calls_count: int = 0
+    accepted_us: int = 0
+    is_settled: bool = False
+    takers: dict[tuple[JobId, CallId], int] = field(default_factory=dict[tuple[JobId, CallId], int])
+
+
+class MessageChecker:
+    """A checker that follows each message from its sender to its receiver."""
+
+    def __init__(self, histories: JobHistories, staleness: Staleness, limits: Limits, coverage: Counter[str]) -> None:
+        self._histories = histories
+        self._staleness = staleness
+        self._limits = limits
+        self._coverage = coverage
+        self._messages: dict[bytes, _Message] = {}  # by value
+        self._first_jobs: dict[str, JobId] = {}  # by custom id
+        self._logged = Counter[str]()  # a job's id as shown -> how many of its messages only an event has reported
+
+    def after_step(self, step: TraceStep) -> None:
+        """Record the messages that a step sends, saves as received or reports.
+
+        Raises:
+            InvariantViolation: A message that was received has become a failed job.
+        """
+        for _, call in step.calls:
+            if isinstance(call, SendMail) and (letter := call.letters[0]).kind in MESSAGE_KINDS:
+                self._messages.setdefault(letter.value, _Message(call.job, letter)).calls_count += 1
+                self._first_jobs |= {} if call.start is None else {call.start.key: call.job}
+        if not self._messages:
+            return
+        for _, entry in step.entries:
+            if isinstance(entry, CheckpointSaved):
+                for message, _ in self._taken_in(entry.job, entry.state.removeprefix(STEP_RECORD_PREFIX)):
+                    message.is_settled = True
+            elif isinstance(entry, Put) and entry.header.task == MESSAGE_TASK:
+                # Of all parcels, only the failed job of a message has arguments.
+                for letter in entry.mailbox if any(params != NO_PARAMS for _, params in entry.jobs) else ():
+                    self._coverage["unread message became a failed job"] += 1
+                    self._messages[letter.value].is_settled = True
+                    self._require_unreceived(self._messages[letter.value], "was reported as unread", step.at_us)
+        for effect in step.effects:
+            if isinstance(effect, Emit) and isinstance(event := effect.event, MessagesUnread):
+                self._logged[event.job_id] += event.count - event.kept
+
+    def on_answer(self, call: Call, answer: Answer, at_us: int) -> None:
+        """Record that a message was accepted, or that a step with a message was confirmed.
+
+        Raises:
+            InvariantViolation: The message was received before.
+        """
+        if isinstance(call, SendMail) and isinstance(answer, Accepted) and call.letters[0].kind in MESSAGE_KINDS:
+            message = self._messages[call.letters[0].value]
+            message.accepted_us = message.accepted_us or at_us
+            self._coverage["duplicate message recognized"] += answer.existed
+        elif isinstance(call, SaveCheckpoint) and answer == ActionResult(True) and self._messages:
+            for message, taker in self._taken_in(call.job, call.state[OVERLAP_BYTES:]):
+                if (call.job, taker) not in message.takers:
+                    self._coverage[f"{message.letter.kind.value} message received"] += 1
+                    self._require_unreceived(message, "was received again", at_us)
+                    message.takers[call.job, taker] = at_us
+
+    def _taken_in(self, job: JobId, appended: bytes) -> Iterator[tuple[_Message, CallId]]:
+        """Yield the messages that an append to a step record takes, each with its call."""
+        if self._histories.uses_mail(job):
+            for entry in read_entries(STEP_RECORD_PREFIX + appended):
+                if entry.letter and entry.data:
+                    if entry.data not in self._messages:
+                        raise InvariantViolation("P3: a job received a message that nobody has sent", job)
+                    yield self._messages[entry.data], entry.call
+
+    def _require_unreceived(self, message: _Message, problem: str, at_us: int) -> None:
+        if not message.takers:
+            return
+        since_us, limits = message.accepted_us or min(message.takers.values()), self._limits
+        exemption = self._staleness.find_separation(since_us) or self._staleness.find_loss(
+            since_us, limits.backups, at_us
+        )
+        may_be_forgotten = at_us - since_us > 900 * limits.id_ttl_ms or limits.ids_max_count < Limits().ids_max_count
+        if not exemption and message.calls_count > 1 and message.job in self._first_jobs.values() and may_be_forgotten:
+            exemption = "it was sent again after its id had expired"
+        if not exemption:
+            jobs = [job for job, _ in message.takers]
+            raise InvariantViolation(f"P2: a received message {problem}", message.letter.id, *jobs)
+        count_exemption(self._coverage, f"P2: a received message {problem}", exemption)
+
+    def check_all_settled(self, live_nodes: list[SimNode], now_us: int) -> None:
+        """Check that no accepted message has disappeared. Call this when all jobs have finished.
+
+        Raises:
+            InvariantViolation: A message was neither received nor reported.
+        """
+        stored = {letter.value for _, record in stored_records(live_nodes) for letter in record.mailbox}
+        logged = Counter[str]()
+        for shown, count in self._logged.items():
+            logged[format_job_id(self._first_jobs[shown]) if shown in self._first_jobs else shown] += count
+        for value, message in self._messages.items():
+            if not message.accepted_us or message.is_settled or value in stored:
+                continue
+            if logged[shown := format_job_id(message.job)] and self._may_be_only_logged(message):
+                logged[shown] -= 1
+                self._coverage["unread message logged"] += 1
+            elif exemption := self._staleness.find_loss(message.accepted_us, self._limits.backups, now_us):
+                count_exemption(self._coverage, "P1: an accepted message was lost", exemption)
+            else:
+                problem = "P1: an accepted message was neither received nor reported"
+                raise InvariantViolation(problem, message.letter.id, message.job)
+
+    def _may_be_only_logged(self, message: _Message) -> bool:
+        jobs = self._histories.started.get(message.job, [message.job])
+        histories = filter(None, map(self._histories.jobs.get, jobs))
+        is_given_up = any(history.cancel_requested_us or history.was_discard_requested for history in histories)
+        return message.letter.kind is LetterKind.PLAIN or is_given_up
