@@ -18,7 +18,7 @@ from zhero.codec.encodings import WireInvalid
 from zhero.outbox import rows
 from zhero.outbox.messages import pack_message, unpack_message
 from zhero.outbox.outbox import TableOutbox
-from zhero.outbox.table import Table
+from zhero.outbox.table import RowKey, Table
 from zhero.queries import outboxed_jobs
 from zhero.runtime.inbox.record import unpack_record
 from zhero.sqlalchemy import Outbox
@@ -264,3 +264,64 @@ async def test_test_node_gets_the_messages_at_the_commit(outbox):
         assert [event.name for event in await node.advance()] == ["collect"]
         assert await node.result(job_id) == [1, 2, True]
     await engine.dispose()
+
+
+def test_many_messages_share_their_statements(outbox, transaction, engine):
+    statements = []
+    with running(collect, outbox.task) as node:
+        node.pause_sync(outbox.task)
+        job = collect.enqueue_sync()
+        with transaction() as session:
+            for value in range(250, -1, -1):
+                outbox.send(session, chat, job.id, value)
+            outbox.send(session, approval, job.id, True)
+            sa.event.listen(engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+        assert job.result_sync(30) == [*range(250, 0, -1), True]
+        until_sync(lambda: not column(engine, "id"))
+    assert sum("WHERE job =" in sql for sql in statements) == 3
+    assert sum(sql.startswith("DELETE") for sql in statements) == 3
+
+
+def relay_only(outbox, node, engine, *positions):
+    ids = sorted(column(engine, "id"))
+    rows.relay_rows(outbox._outbox.table, node, [RowKey(ids[position], 0) for position in positions])
+
+
+def test_messages_of_another_writer_keep_their_place(outbox, transaction, engine, checks):
+    with running(collect, outbox.task) as node:
+        with transaction() as session:
+            for value in (1, 2, 3, 0):
+                outbox.send(session, chat, "cart", value)
+            outbox.send(session, approval, "cart", True)
+            outbox.enqueue(session, collect.options(id="cart"))
+        relay_only(outbox, node, engine, 1, 3, 4)
+        assert not column(engine, "id")
+        assert node.result_sync("cart", timeout=30) == [1, 2, 3, True]
+
+
+def test_damaged_message_holds_up_only_the_later_ones_of_its_job(outbox, transaction, engine, checks):
+    with running(collect, outbox.task) as node:
+        first, second = collect.enqueue_sync(), collect.enqueue_sync()
+        with transaction() as session:
+            for job, value in ((first, 1), (first, 2), (first, 3), (second, 4)):
+                outbox.send(session, chat, job.id, value)
+        ids = sorted(column(engine, "id"))
+        execute(engine, f"UPDATE zhero_outbox SET record = x'00' WHERE id = '{ids[1]}'")
+        relay_only(outbox, node, engine, 0, 1, 2, 3)
+        errors = dict(zip(column(engine, "id"), column(engine, "error"), strict=True))
+        assert sorted(errors) == ids[1:3]
+        assert "cannot read the row" in errors[ids[1]]
+        assert "an earlier row of that job is stuck" in errors[ids[2]]
+
+
+def test_message_waits_for_more_earlier_ones_than_fit_a_batch(outbox, transaction, engine, checks):
+    with running(collect, outbox.task) as node:
+        job = collect.enqueue_sync()
+        with transaction() as session:
+            for value in range(150, -1, -1):
+                outbox.send(session, chat, job.id, value)
+        relay_only(outbox, node, engine, 150)
+        assert len(column(engine, "id")) == 51
+        relay_only(outbox, node, engine, 50)
+        approval.send_sync(job.id, True)
+        assert job.result_sync(30) == [*range(150, 0, -1), True]

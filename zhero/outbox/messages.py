@@ -54,12 +54,26 @@ def unpack_message(record: bytes) -> Sending:
     return Sending(*decode(body))
 
 
-def deliver_row(channel: Channel, row: Row) -> str | None:
-    """Send the message of a row, any number of times. Return why the row must stay, or None if it can be removed.
+def deliver_rows(channel: Channel, rows: list[Row]) -> tuple[int, str | None]:
+    """Send the messages of some rows in order, any number of times.
+
+    Returns:
+        The number of rows that can be removed, and why the next one must stay, if there is one.
 
     Raises:
         NotReached: The cluster has not replied.
     """
+
+    async def deliver_all() -> tuple[int, str | None]:
+        for count, row in enumerate(rows):
+            if (error := await _deliver_row(channel, row)) is not None:
+                return count, error
+        return len(rows), None
+
+    return channel.run_sync(deliver_all())
+
+
+async def _deliver_row(channel: Channel, row: Row) -> str | None:
     try:
         sending = unpack_message(bytes(row.record))
         wait_s = RELAY_WAIT_S - (time.time_ns() - row.called_at_ns) / 1e9
@@ -68,7 +82,7 @@ def deliver_row(channel: Channel, row: Row) -> str | None:
     if sending.is_queued and not sending.key:
         sending = sending._replace(key=f"outbox {row.id}")
     try:
-        channel.run_sync(_deliver_or_drop(channel, sending, wait_s))
+        await _deliver_or_drop(channel, sending, wait_s)
     except (NotAccepted, ParamsInvalid, QueueFull) as error:
         return f"message {sending.name}: {error}"
     return None

@@ -5,6 +5,7 @@
 import operator
 import os
 import time
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
@@ -19,7 +20,7 @@ from ..runtime.inbox.relay import BATCH_COUNT, RETRY_INTERVAL_S, Failure, Relay,
 from ..runtime.inbox.replacements import StoredCall, find_replaced
 from ..steps.sending import Sending
 from ..tasks.template import HubBase, definition_of
-from .messages import deliver_row, pack_message
+from .messages import deliver_rows, pack_message
 from .table import Row, RowKey, Table, as_ascii
 
 WRITER_HEAD_START_MS = 2_000
@@ -27,6 +28,7 @@ WRITER_HEAD_START_MS = 2_000
 RETRY_MAX_MS = 30_000
 """The longest time after which a refused row is submitted again. Until then, the time grows with the row's age."""
 ANSWER_TIMEOUT_S = 30.0
+_ID = operator.attrgetter("id")
 
 _last_id_at_ns = 0
 
@@ -74,31 +76,53 @@ def _in_batches(keys: Iterable[RowKey]) -> Iterator[list[str]]:
         yield ids
 
 
-def _relay_batch(table: Table, hub: HubBase, rows: list[Row], *, may_help: bool = True) -> bool:
-    """Relay the jobs among some rows, and then the messages. With `may_help`, also relay the rows ahead of those."""
+def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
+    """Relay the jobs among some rows, and then the messages."""
     jobs = [row for row in rows if row.task != MESSAGE_TASK]
     if jobs and not _relay_jobs(table, hub, jobs):
         return False
+    by_job: dict[str, list[Row]] = {}
     for row in rows:
         if row.task == MESSAGE_TASK:
-            _relay_message(table, hub, row, may_help=may_help)
+            by_job.setdefault(row.job, []).append(row)
+    sent, failures, new_errors = list[str](), dict[str, Failure](), set[str]()
+    try:
+        for job, messages in by_job.items():
+            ready, stuck = _line_up(table, hub, messages)
+            count, error = deliver_rows(hub._channel, ready)
+            sent += [row.id for row in ready[:count]]
+            for row in ready[count:] + stuck:
+                text, error = error or f"message for job {job}: an earlier row of that job is stuck", None
+                failures[row.id] = Failure(text)
+                if as_ascii(text) != row.error:
+                    new_errors.add(text)
+    finally:
+        if sent:
+            table.remove(sent)
+    table.postpone(failures, dict.fromkeys(failures, _next_attempt_at_ms(None)))
+    for text in sorted(new_errors):
+        LOG.warning("! a message stays in the outbox for now error=%s", text)
     return True
 
 
-def _relay_message(table: Table, hub: HubBase, row: Row, *, may_help: bool) -> None:
-    ahead = table.find_ahead(row.job, row.id, BATCH_COUNT)
-    if ahead and may_help:  # Their writer may be slow, or dead.
-        _relay_batch(table, hub, table.read(next(_in_batches(ahead))), may_help=False)
-        ahead = table.find_ahead(row.job, row.id, 1)
-    error = (
-        f"message for job {row.job}: an earlier row of that job is stuck" if ahead else deliver_row(hub._channel, row)
-    )
-    if error is None:
-        table.remove([row.id])
-        return
-    table.postpone({row.id: Failure(error)}, {row.id: _next_attempt_at_ms(None)})
-    if as_ascii(error) != row.error:
-        LOG.warning("! a message stays in the outbox for now error=%s", error)
+def _line_up(table: Table, hub: HubBase, messages: list[Row]) -> tuple[list[Row], list[Row]]:
+    """Return the messages of one job that can be sent now, in order, and those that another row holds up."""
+    if ahead := _other_rows_ahead(table, messages):  # Their writer may be slow, or dead.
+        others = table.read(next(_in_batches(ahead)))
+        if jobs := [row for row in others if row.task != MESSAGE_TASK]:
+            _relay_jobs(table, hub, jobs)
+        messages = sorted([*messages, *[row for row in others if row.task == MESSAGE_TASK]], key=_ID)
+        ahead = _other_rows_ahead(table, messages)
+    if not ahead:
+        return messages, []
+    has_job_row = bool(table.find_ahead(messages[0].job, "", 1))  # It also holds up messages that are older than it.
+    count = 0 if has_job_row else bisect_left(messages, ahead[0].id, key=_ID)
+    return messages[:count], messages[count:]
+
+
+def _other_rows_ahead(table: Table, messages: list[Row]) -> list[RowKey]:
+    ids, last = {row.id for row in messages}, messages[-1]
+    return [key for key in table.find_ahead(last.job, last.id, len(ids) + BATCH_COUNT) if key.id not in ids]
 
 
 def _relay_jobs(table: Table, hub: HubBase, rows: list[Row]) -> bool:
