@@ -350,6 +350,10 @@ class Joining:
             return None
         if existing is not None and existing.incarnation > incarnation:
             return None
+        # A delayed frame can arrive after its sender has rejoined and then departed. Another process is admitted even
+        # with an earlier start time, because its clock may have been set back.
+        if self._member_list.has_departed_since(incarnation):
+            return None
         if existing is not None:
             self._swim.replace_member(existing, incarnation, now_ms)
         if sender_update.join_number:

@@ -803,3 +803,18 @@ def test_node_that_shuts_down_while_joining_is_not_declared_dead() -> None:
     cluster.run(40_000)
     assert [peer.events_of(PeerDied) for peer in peers] == [[], [], []]
     assert [candidate.member.name for candidate in peers[0].events_of(PeerLeft)] == ["brief"]
+
+
+@pytest.mark.parametrize("state", [MemberState.LEFT, MemberState.DEAD])
+def test_late_member_list_does_not_revive_an_earlier_incarnation(state: MemberState) -> None:
+    cluster = Cluster()
+    a, b = cluster.start("a"), cluster.start("b", "a")
+    cluster.run(3_000)
+    known = next(it.member for it in a.engine.status.members(cluster.now_ms) if it.member.name == "b")
+    earlier = replace(known, name="c", endpoint="tcp://c:1", incarnation=Incarnation(NodeId(b"c" * 16), 5, 1))
+    later = replace(earlier, incarnation=Incarnation(earlier.incarnation.node, 5, 2))
+    departure = MemberUpdates([MemberUpdate(later, state, 0, 3)])
+    a.do(partial(a.engine.receive, Frame(b.incarnation, None, [departure])))
+    late = SyncMembers([MemberUpdate(earlier, MemberState.ALIVE, 0, 3)], wants_reply=True)
+    a.do(partial(a.engine.receive, Frame(earlier.incarnation, None, [late])))
+    assert a.member_names == ["a", "b"]
