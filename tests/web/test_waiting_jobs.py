@@ -86,6 +86,7 @@ async def test_operator_sends_queued_messages_and_opens_a_child(browser: Browser
                 await tab.page.get_by_label("Value").fill(value)
                 await tab.confirm("Send")
             await expect(link := tab.page.get_by_role("link", name="Child job")).to_be_visible()
+            await expect(tab.page.get_by_text("Child jobs: 1 suspended")).to_be_visible()
             await tab.check("children")
             await link.click()
             await expect(shown_id := tab.page.locator(".full-id")).to_contain_text(".")

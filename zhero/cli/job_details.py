@@ -9,7 +9,7 @@ from contextlib import suppress
 from ..channel import channel_of
 from ..client import Client
 from ..core.rules.search import ID_PART_MIN_LENGTH
-from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.stored_as_jobs import MESSAGE_TASK, WORKFLOW_TASK
 from ..core.schema.values import UNFINISHED_STATES
 from ..diagnostics.durations import format_duration
 from ..diagnostics.logger import printable
@@ -144,11 +144,12 @@ def _job_fields(job: JobView, obstacle: str | None) -> Iterator[tuple[str, objec
     yield "removed", describe_removal(job)
     if job.progress is not None:
         yield "progress", format_progress(job)
+    yield "children", ", ".join(f"{count:,} {stage}" for stage, count in job.children.items()) or None
     yield "enqueued", job.enqueued_at
     yield "enqueued by", job.enqueued_by
     yield "schedule", job.schedule
     yield "expires", job.expires_at
-    yield "attempts", None if represents_others(job) else job.attempt
+    yield "attempts", None if represents_others(job) or job.name == MESSAGE_TASK else job.attempt
     yield from ((f"param {key}", format_value(value)) for key, value in job.params.items())
     yield "part of", job.parent
     if (missing := describe_missing_result(job)) is not None:
@@ -169,7 +170,8 @@ def _describe_state(job: JobView, *, can_retry: bool) -> Iterator[str]:
         if job.ended_at is not None:
             yield f"at {format_time(job.ended_at)}"
         if job.state == "dead" and can_retry:
-            yield f"(`zhero retry {shlex.quote(job.id)}` runs it again)"
+            effect = "sends the message again" if job.name == MESSAGE_TASK else "runs it again"
+            yield f"(`zhero retry {shlex.quote(job.id)}` {effect})"
     elif job.node is not None:
         yield f"on {job.node}"
         if job.started_at is not None and job.reason is None:

@@ -37,6 +37,7 @@ from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
+from .children import with_children
 from .failures import LOST, with_error
 
 PAGE_COUNT = 1_000
@@ -86,7 +87,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
         if isinstance(error, JobOutOfReach) and found.finished_view() is None:
             raise  # No member has its outcome either.
     else:
-        return await history_queries.with_attempts(channel.ask, view)
+        return await history_queries.with_attempts(channel.ask, await with_children(channel, job, view))
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
         if (latest := await successor_of(channel, job, found)) is not None:
             return await view_of(channel, latest, known)

@@ -4,6 +4,7 @@ from functools import partial
 from typing import Any
 
 from ..channel import channel_of
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..history.queries import why_not_again
@@ -22,7 +23,10 @@ async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]
     try:
         view, found = await jobs.find_finished(channel, job_id, JobNotFound(f"job {job_id!r} is not in the history"))
     except JobNotFound:
-        if (await jobs.with_job_id(channel, job_id, partial(jobs.queued_view, channel))).state == "dead":
+        queued = await jobs.with_job_id(channel, job_id, partial(jobs.queued_view, channel))
+        if queued.name == MESSAGE_TASK:
+            raise ParamsInvalid(f"job {job_id} is an unread message and runs no task: `retry` sends it again") from None
+        if queued.state == "dead":
             raise
         raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
     if not view.can_run_again:

@@ -75,9 +75,9 @@ class DurableStepView:
         kind: "step", "sleep", "message" or "child".
         name: The name of the step, the sleep, the message or the child's task. A sleep may have none.
         outcome: For a step, "succeeded", "failed" or "retrying". For a sleep, "sleeping" or "succeeded". For a message,
-            "waiting", "received" or "timed_out". For a child, "waiting", "succeeded" or "failed". A call is "cancelled"
-            if the task's code has cancelled it, as a `TaskGroup` does, and "abandoned" if its job has finished before
-            it.
+            "waiting", "received" or "timed_out". For a child, "waiting", "succeeded" or "failed", by the child's own
+            state. A call is "cancelled" if the task's code has cancelled it, as a `TaskGroup` does, or if its child was
+            cancelled, and "abandoned" if its job has finished before it.
         key: The key of a message, with "(hidden)" in place of `sensitive` values.
         tries: The number of finished tries of a step. Otherwise 0.
         duration_ms: The run time of all tries of a step, or the length of a sleep. None for a message.

@@ -163,6 +163,9 @@ class JobView:
         silent: The names of members that did not reply to the lookup of an unfinished job. Empty in lists of jobs.
         has_result: Whether the job has succeeded and the history has its `result`. That of a workflow is the result of
             a step, and is missing in lists of jobs. A broadcast has a result only in the job of each member.
+        children: The number of the job's children in each `stage`, such as `{"running": 2, "succeeded": 58}`. A child
+            that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, for an unfinished or failed
+            job.
     """
 
     id: str
@@ -201,6 +204,7 @@ class JobView:
     is_overdue: bool = False
     silent: tuple[str, ...] = ()
     has_result: bool = False
+    children: Mapping[str, int] = field(default_factory=dict[str, int])
 
     @property
     def stage(self) -> JobStage:
@@ -286,6 +290,13 @@ def _redact_texts(
 
 def _node_name(incarnation: Incarnation, names: Mapping[Incarnation, str]) -> str:
     return names.get(incarnation) or incarnation.node.hex()[:8]
+
+
+def stage_of_info(info: JobInfo) -> JobStage:
+    """Return the stage of a listed job, which can be one of which only the outcome is stored."""
+    status = _last_status(info)
+    state = status if info.state is JobState.ABSENT and status else info.state.value
+    return stage_of_view(info.task, state, status, info.attempt)
 
 
 def _last_status(info: JobInfo) -> str | None:

@@ -357,7 +357,7 @@ CALLS: list[Call] = [
     TendChildren(ChildAction.RETRY, [(JOB, JobId(9))]),
     StopTask("tick"),
     StartTask("tick"),
-    ListJobs("send_email", True, 100, queue="global", text="ann"),
+    ListJobs("send_email", True, 100, queue="global", text="ann", children=(JOB,)),
     FindJob(JOB, stack=True),
     CountJobs(),
     GetStats(True, "send_email"),

@@ -9,17 +9,17 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from heapq import merge
-from itertools import filterfalse, islice
+from itertools import batched, filterfalse, islice
 
 from ..jobs.shard import Shard
 from ..limits import INLINE_MAX_BYTES
 from ..schema.effects import Caller
-from ..schema.ids import JobId
+from ..schema.ids import NO_JOB, JobId
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
 from ..schema.stored_as_jobs import SCHEDULE_TASK
-from ..schema.values import Failure, JobInfo, JobState, SortKey
+from ..schema.values import Failure, JobInfo, JobState, Outcome, SortKey
 from ..schema.waits import Wait
 from .selection import Selection
 
@@ -98,6 +98,8 @@ def list_pages(
     call = selection.call
     if call == ListJobs(SCHEDULE_TASK):
         return _list_schedules(shards, page_bytes)
+    if call.children:
+        return _list_children(call.children, shards)
     if call.flow:
         return _list_workflow(call.flow, shards, page_bytes, explain)
     upcoming = [info for info in upcoming if selection.includes_upcoming(info)]
@@ -151,6 +153,47 @@ def _list_workflow(flow: JobId, shards: Sequence[Shard], page_bytes: int, explai
                 yield JobList(page, 0), True
                 page, size = [], 0
     yield JobList(page, total), False
+
+
+def _list_children(children: Sequence[JobId], shards: Sequence[Shard]) -> Pages:
+    """Yield pages with the state and the last status of those children that the shards know."""
+    total = 0
+    for jobs in batched(children, PAGE_COUNT, strict=False):
+        found = {job: finished_info(job, "", "", shard) for shard in shards for job in jobs if job in shard.results}
+        found |= {job: info for shard in shards for job in jobs if (info := shard.info(job)) is not None}
+        total += len(found)
+        yield JobList([*map(_without_data, found.values())], 0), True
+    yield JobList([], total), False
+
+
+def _without_data(info: JobInfo) -> JobInfo:
+    if (outcome := info.outcome) is not None:
+        outcome = Outcome(outcome.status, failure=outcome.failure and Failure(outcome.failure.kind, ""))
+    return replace(info, params=NO_PARAMS, outcome=outcome, progress=None, carried=())
+
+
+def finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
+    """Return a `JobInfo` for a finished job. Only the job's id and outcome are still known."""
+    outcome = shard.results.outcome(job)
+    return JobInfo(
+        job=job,
+        task=task,
+        scope="any",
+        state=JobState.ABSENT,
+        priority=0,
+        params=NO_PARAMS,
+        attempt=0,
+        tries=0,
+        enqueued_at_ms=0,
+        run_at_ms=0,
+        started_at_ms=0,
+        primary=shard.primary,
+        node=None,
+        parent=NO_JOB,
+        number=0,
+        outcome=None if outcome is None else Outcome(outcome.status, failure=outcome.failure),
+        key=key,
+    )
 
 
 def _brief(shard: Shard, info: JobInfo) -> JobInfo:

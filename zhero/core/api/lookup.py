@@ -12,14 +12,13 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..runtime_probes import RuntimeProbes
-from ..schema.ids import NO_JOB, JobId, keyed_id
-from ..schema.payloads import NO_PARAMS
+from ..schema.ids import JobId, keyed_id
 from ..schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
-from ..schema.values import STEP_RECORD_PREFIX, JobInfo, JobState, Outcome
+from ..schema.values import STEP_RECORD_PREFIX, JobInfo
 from ..schema.waits import Wait
 from .absence import HAS_FINISHED
-from .listing import Pages, list_pages
+from .listing import Pages, finished_info, list_pages
 from .reported_shards import ReportedShards
 from .selection import Selection
 from .wait_reasons import WaitExplainer
@@ -98,7 +97,7 @@ class JobLookup:
             info = self._find(job)
             finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
             if finished_in is not None:
-                info = _finished_info(job, task, key, finished_in)
+                info = finished_info(job, task, key, finished_in)
             if info is not None:
                 found[job] = info
             is_moving = is_moving or any(job in shard or job in shard.results for shard in unserved)
@@ -130,27 +129,3 @@ def _describe(shard: Shard, job: JobId, wait: Wait | None, with_steps: bool) -> 
     if info is None or record is None or not (with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIX)):
         return info
     return replace(info, checkpoint=record.checkpoint)
-
-
-def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
-    """Return a `JobInfo` for a finished job. Only the job's id and outcome are still known."""
-    outcome = shard.results.outcome(job)
-    return JobInfo(
-        job=job,
-        task=task,
-        scope="any",
-        state=JobState.ABSENT,
-        priority=0,
-        params=NO_PARAMS,
-        attempt=0,
-        tries=0,
-        enqueued_at_ms=0,
-        run_at_ms=0,
-        started_at_ms=0,
-        primary=shard.primary,
-        node=None,
-        parent=NO_JOB,
-        number=0,
-        outcome=None if outcome is None else Outcome(outcome.status, failure=outcome.failure),
-        key=key,
-    )

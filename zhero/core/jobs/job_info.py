@@ -29,13 +29,13 @@ def describe(
     parent, progress = record.parent, jobs.progress.get(job)
     if header.step is not None:
         outcome = jobs.step_outcome(job) or outcome
-        if outcome is not None and outcome.result:
-            outcome = replace(outcome, result=b"")
         waits_for = steps.awaited_tasks(record, jobs.stored_records)
         if header.step.number:
             parent = header.step.flow
         else:
             progress, outcome = steps.progress(job), _hide_step_error(outcome, jobs, policies)
+    if outcome is not None and outcome.result:  # That of a suspended run only describes what the job waits for.
+        outcome = replace(outcome, result=b"")
     return JobInfo(
         job=job,
         task=header.task,

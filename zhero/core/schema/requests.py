@@ -373,6 +373,7 @@ class ListJobs:
         flow: List all jobs of this workflow instead, including the completed and the failed ones.
         queue_name: List only the jobs in this named queue; empty means all.
         is_external_id: `text` is an external id, so only the jobs that are indexed under it need to be searched.
+        children: List these child jobs of the job `flow` instead. Finished ones have the state `JobState.ABSENT`.
     """
 
     task: str | None = None
@@ -387,6 +388,7 @@ class ListJobs:
     flow: JobId = NO_JOB
     queue_name: str = ""
     is_external_id: bool = False
+    children: tuple[JobId, ...] = ()
 
 
 @dataclass(slots=True)

@@ -56,9 +56,11 @@ const detailsCell = (step, now) => [
 
 export function durableSteps({ job, step_counts: counts, now, visitor }, route) {
   if (!counts?.total) return null;
+  const children = Object.entries(job.children).map(([stage, count]) => `${formatCount(count)} ${stage}`);
   const pageUrl = (before) => screenUrl(route.name, { ...route.query, before });
   return [
     h("div", { class: "title", key: "steps title" }, h("h2", {}, "Durable steps"), h("span", { class: "muted" }, summary(counts))),
+    children.length ? h("p", { key: "children" }, `Child jobs: ${children.join(", ")}`) : null,
     counts.earlier || route.query.before ? h("p", { class: "pages", key: "steps pages" },
       counts.earlier ? h("a", { href: pageUrl(job.steps[0].number) }, "Earlier steps") : null,
       route.query.before ? h("a", { href: pageUrl(null) }, "Latest steps") : null) : null,
