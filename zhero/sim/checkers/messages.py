@@ -17,7 +17,7 @@ from ...core.limits import Limits
 from ...core.schema.effects import Emit
 from ...core.schema.entries import CheckpointSaved, Put
 from ...core.schema.events import MessagesUnread
-from ...core.schema.ids import JobId, format_job_id
+from ...core.schema.ids import JobId
 from ...core.schema.mail import MESSAGE_KINDS, Letter, LetterKind
 from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import Accepted, ActionResult, Answer, Call, SaveCheckpoint, SendMail
@@ -59,7 +59,7 @@ class MessageChecker:
         self._coverage = coverage
         self._messages: dict[bytes, _Message] = {}  # by value
         self._first_jobs: dict[str, JobId] = {}  # by custom id
-        self._logged = Counter[str]()  # a job's id as shown -> how many of its messages only an event has reported
+        self._logged = Counter[JobId]()  # `_Message.job` -> how many of its messages only an event has reported
 
     def after_step(self, step: TraceStep) -> None:
         """Record the messages that a step sends, saves as received or reports.
@@ -85,7 +85,7 @@ class MessageChecker:
                     self._require_unreceived(self._messages[letter.value], "was reported as unread", step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(event := effect.event, MessagesUnread):
-                self._logged[event.job_id] += event.count - event.kept
+                self._logged[self._first_jobs.get(event.key, event.job)] += event.count - event.kept
 
     def on_answer(self, call: Call, answer: Answer, at_us: int) -> None:
         """Record that a message was accepted, or that a step with a message was confirmed.
@@ -135,14 +135,12 @@ class MessageChecker:
             InvariantViolation: A message was neither received nor reported.
         """
         stored = {letter.value for _, record in stored_records(live_nodes) for letter in record.mailbox}
-        logged = Counter[str]()
-        for shown, count in self._logged.items():
-            logged[format_job_id(self._first_jobs[shown]) if shown in self._first_jobs else shown] += count
+        logged = self._logged.copy()
         for value, message in self._messages.items():
             if not message.accepted_us or message.is_settled or value in stored:
                 continue
-            if logged[shown := format_job_id(message.job)] and self._may_be_only_logged(message):
-                logged[shown] -= 1
+            if logged[message.job] and self._may_be_only_logged(message):
+                logged[message.job] -= 1
                 self._coverage["unread message logged"] += 1
             elif exemption := self._staleness.find_loss(message.accepted_us, self._limits.backups, now_us):
                 count_exemption(self._coverage, "P1: an accepted message was lost", exemption)

@@ -18,7 +18,7 @@ from .target import FaultTarget
 DEPLOY_EVERY_MS = 7_000
 """The mean time between two deploys."""
 _ROLLOUT_MAX_US = 3_000_000
-_GAINING_TASKS = ("email", "report", "export")
+_GAINING_TASKS = ("email", "report", "export", "cart", "order")
 """The tasks that have no limit at first, and get one in some versions."""
 _PERIOD_FACTORS = (0.5, 1, 1, 3, 1_000)
 """The factors by which a deploy changes the original period of a task. The last one makes it longer than the load."""
