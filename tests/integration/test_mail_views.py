@@ -153,6 +153,11 @@ def test_unread_message_is_shown_as_a_failed_job(node: zhero.Node, cli: Cli) -> 
     assert node.problems_sync() == []  # as for any other failed job
 
 
+def test_search_for_unread_messages_does_not_warn(node: zhero.Node, caplog: pytest.LogCaptureFixture) -> None:
+    assert not node.failed_jobs_sync(MESSAGE_TASK)
+    assert "nothing matches" not in caplog.text
+
+
 def test_unread_message_of_a_sensitive_job_is_hidden(node: zhero.Node, cli: Cli) -> None:
     view = leave_unread(node, private_chat.enqueue_sync("secret"))
     assert not any("a last word" in text for text in shown_everywhere(node, cli, view.id))

@@ -10,6 +10,7 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
+from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..views.models import QueueLength
@@ -19,7 +20,7 @@ from .jobs import check_text, parse_stage
 async def warn_if_unknown(channel: Channel, task: str) -> None:
     """Warn if no member has the task. This is no error, because jobs can outlive their task."""
     known = await task_names(channel)
-    if known and task not in known:
+    if known and task not in known and task != MESSAGE_TASK:  # Unread messages are failed jobs of that task.
         LOG.warning("! nothing matches task=%r: no member has this task%s", task, did_you_mean(task, known))
 
 
