@@ -42,6 +42,10 @@ def ticks(*times):
     return event("schedule", 0, task="tick", pause_s=1) + runs
 
 
+def received(receiver="cart.1", at=2.0, process="a"):
+    return event("received", at, process, message="m", receiver=receiver)
+
+
 def log(message):
     return event("log", 5, message=message)
 
@@ -60,8 +64,18 @@ SAVED = run(outcome=None, resumed_from=0) + event("saved", 3, task="job", key="1
 MAY_FAIL = event("may_fail", 0.9, task="job", key="1")
 DEAD_LETTER = run(outcome="planned") + state(dead=[["job", "1", "PlannedFailure"]])
 SLOW_ENQUEUE = event("accepted", 8, task="job", key="1", expect="anything", sent=1, due=1)
+SENT = event("sent", 1, message="m", must_be_read=False)
+UNREAD = state(dead=[["zhero.message", "m", "MessageUnread"]])
+MAY_BE_UNREAD = event("may_fail", 0.9, task="zhero.message", key="m")
 
 FAULTY = {
+    "message vanishes": ("lost", SENT),
+    "message is received twice": ("repeated", SENT + received() + received("cart.2", 3)),
+    "message is received again after a kill": ("repeated", SENT + received() + fault(2.1) + received("next.1", 5, "b")),
+    "received message is reported": ("repeated", MAY_BE_UNREAD + SENT + received() + UNREAD),
+    "message with start is reported": ("dead-letter", SENT + UNREAD),
+    "parent waits for ever": ("stuck", state(parents=[["cart-1", "waiting for the child price"]])),
+    "child is cancelled": ("cancelled", event("child_cancelled", 3, task="price", key="1")),
     "history lists a run twice": ("history", run(task="step") + event("job_history", 99, asked_at=99, keys=["1", "1"])),
     "job never runs": ("lost", accepted()),
     "job is killed and not restarted": ("lost", accepted() + run(outcome=None) + fault(3)),
@@ -107,6 +121,10 @@ FAULTY = {
 }
 
 SOUND = {
+    "message is received": SENT + received(),
+    "unread message is reported": MAY_BE_UNREAD + SENT + UNREAD,
+    "step with a message runs again": SENT + received() + fault(2.1) + received(at=5, process="b"),
+    "frozen copy receives a message": SENT + fault(2, duration_s=11) + received("x.1", 9, "b") + received(at=13.1),
     "history lists a run once": run(task="step") + event("job_history", 99, asked_at=99, keys=["1"]),
     "job runs once": accepted() + run(),
     "planned failure is retried": accepted() + run(outcome="planned") + run(at=4),

@@ -10,6 +10,7 @@ import traceback
 from pathlib import Path
 
 from .checks.delivery import outstanding
+from .checks.mail import unreceived
 from .checks.schedules import missing_occurrences, stalled
 from .history import History
 from .rig.cluster import Cluster
@@ -42,6 +43,7 @@ def wait_for_outstanding_work(cluster):
         failed = {run.job for run in history.runs if run.outcome == "failed" and not history.may_repeat(run)}
         waiting = {job for job, _ in outstanding(history)} - failed
         waiting |= {*stalled(history), *missing_occurrences(history)}
+        waiting |= {event.message for event in unreceived(history) if event.must_be_read}
         if not waiting:
             return
         if seen - waiting:

@@ -1,8 +1,12 @@
 """The checker. A check is a function of a `History` and `Expectations` that yields findings.
 
 Findings:
-    - `lost`: an accepted job never finished, a broadcast missed a node, or a stored job or failed job disappeared.
-    - `repeated`: a job ran again, or a duplicate of a unique job ran.
+    - `lost`: an accepted job never finished, a broadcast missed a node, or a stored job or failed job disappeared. Or
+      an accepted message was neither received nor reported as a failed job.
+    - `repeated`: a job ran again, or a duplicate of a unique job ran. Or a message was received twice, or was both
+      received and reported.
+    - `stuck`: a job with messages and children is still unfinished at the end.
+    - `cancelled`: a child was cancelled although its parent still waited for it.
     - `dead-letter`: a job that should succeed failed permanently.
     - `early`: a job started before it was due.
     - `late`: a job with `expires` started for the first time more than 4 s after its deadline, and no fault explains
@@ -27,6 +31,7 @@ Tolerances:
     within 3 s of its end; or it was still in progress when its drain timeout expired. A run may violate limits and
     ordering only if a process was killed or frozen. A connection that a stopping server closes is not an error. Neither
     is a timeout while the awaited job is postponed as a suspect job. That job must still finish.
+    A message may be received again only if one of its receivers ran in a process that was frozen.
 
     The checks tolerate a busy machine. The test waits for outstanding jobs until no job has finished for 25 s. The rate
     limit check allows jobs to start 2 s late. Warnings about a late event loop or a slow journal are accepted. However,
@@ -42,7 +47,7 @@ Adding a check:
     release.
 """
 
-from . import alarms, delivery, job_history, limits, losses, requests, schedules
+from . import alarms, delivery, job_history, limits, losses, mail, requests, schedules
 
 CHECKS = (
     delivery.lost_jobs,
@@ -53,6 +58,10 @@ CHECKS = (
     delivery.needless_handlers,
     delivery.lost_checkpoints,
     losses.loss_reports,
+    mail.lost_messages,
+    mail.repeated_messages,
+    mail.stuck_parents,
+    mail.cancelled_children,
     job_history.job_history,
     limits.concurrency,
     limits.rates,

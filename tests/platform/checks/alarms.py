@@ -9,6 +9,8 @@ ALWAYS_TRUE = (
     # The application causes these on purpose.
     r"PlannedFailure",
     r"^! job failed task=(render|runFlow|\(workflow\)) .*ResultUnusable",
+    r"^! job ended with unread messages id=cart-",
+    r"^! job failed task=zhero\.message .* error=MessageUnread: job cart-",
     r"^! task paused task=paused ",
     r"^! task definitions differ task=(tightened|loosened)\b",
     # A busy machine causes these.

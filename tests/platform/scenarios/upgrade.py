@@ -10,7 +10,14 @@ def previous_release(cluster):
     cluster.start(3, workers=1, label="old", code=releases.check_out(cluster.folder / "previous"))
 
 
-@scenario("upgrade", previous_release, platforms=("host", "pods"), server="uvicorn", unavailable=releases.unavailable)
+@scenario(
+    "upgrade",
+    previous_release,
+    platforms=("host", "pods"),
+    server="uvicorn",
+    unavailable=releases.unavailable,
+    without=("send_cart",),  # The previous release has no `start`.
+)
 def upgrade(cluster):
     """Each instance of the previous release is replaced by one with the current code."""
     for instance in cluster.live():

@@ -47,13 +47,24 @@ def ignore_routing():
     _ignore_options(("queue", "expires", "on_failure"))
 
 
+def lose_messages():
+    """Confirm the last message of each cart without sending it."""
+    send = zhero.Message.send
+
+    async def lose_last(message, job_id, value, **options):
+        return value.endswith(".last") or await send(message, job_id, value, **options)
+
+    zhero.Message.send = lose_last
+
+
 def skip_drain():
     """Exit at once when the node is asked to stop."""
     zhero.Node.aclose = zhero.Node.stop = lambda *args, **kwargs: os._exit(0)
 
 
 BREAKAGES = {
-    breakage.__name__: breakage for breakage in (lose_jobs, ignore_ids, ignore_limits, ignore_routing, skip_drain)
+    breakage.__name__: breakage
+    for breakage in (lose_jobs, lose_messages, ignore_ids, ignore_limits, ignore_routing, skip_drain)
 }
 
 
