@@ -216,6 +216,6 @@ class Inspection:
                 task for task in log.shard.dynamic_schedules.blocked.values() if task not in self._member_list.specs
             ]
             for task, count in (*waiting, *[(task, 1) for task in blocked]):
-                if count:
+                if count and task != MESSAGE_TASK:  # The courier converts the message jobs of zhero 0.5.0.
                     missing[task] = missing.get(task, 0) + count
         return missing

@@ -107,7 +107,8 @@ class MailCalls:
         assert record is not None
         if (problem := _why_no_mailbox(record)) is not None:
             return Refused(Refusal.PARAMS_INVALID, problem)
-        new = [*filter(None, [self._as_new(record, letter) for letter in letters])]
+        firsts = {letter.id: letter for letter in reversed(letters)}  # As in separate calls, the first with an id wins.
+        new = [*filter(None, [self._as_new(record, letter) for letter in letters if letter is firsts[letter.id]])]
         if not new:
             stored = record.mailbox.get(letters[0].id)
             return Accepted([job], stored is not None and stored.sender != letters[0].sender)
