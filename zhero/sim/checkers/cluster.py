@@ -16,7 +16,7 @@ from ...core.schema.events import Degraded, DiskFailed, DiskFull, JobRetried, Ow
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint, SendMail, TendChildren
-from ...core.schema.stored_as_jobs import SCHEDULE_TASK
+from ...core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode
@@ -234,6 +234,7 @@ class ClusterChecker:
         if report is not None:
             self.histories.record_run_end(run, node, report, at_us)
             self.limit_checker.on_run_end(run, node, report, at_us)
+            self.message_checker.on_run_end(run, report)
             self._coverage["retry"] += report.disposition.value == "retry"
             return
         history = self.histories.get_or_create(run, node)
@@ -299,11 +300,11 @@ class ClusterChecker:
         if step.method == ACCEPTED_LOCALLY:
             raise InvariantViolation(f"P7: {node.address} accepted a job locally while its disk is full")
         for _, entry in step.entries:
-            # Existing schedules keep running, and a job that fails gets its handler.
+            # Existing schedules keep running, a job that fails gets its handler, and one that ends leaves its parcels.
             # The jobs of the intake were accepted earlier.
             if isinstance(entry, Put) and not (
                 entry.position
-                or entry.header.task == SCHEDULE_TASK
+                or entry.header.task in (SCHEDULE_TASK, MESSAGE_TASK)
                 or self.failure_handler_checker.is_handler(entry.header.task)
             ):
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])

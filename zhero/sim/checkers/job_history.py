@@ -37,6 +37,7 @@ from ...core.schema.requests import (
     Answer,
     Call,
     CancelJob,
+    ChildAction,
     DiscardFailedJob,
     Enqueue,
     JobResult,
@@ -44,10 +45,12 @@ from ...core.schema.requests import (
     Refused,
     RetryFailedJob,
     SendMail,
+    TendChildren,
     WakeJob,
 )
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
 from ...core.schema.values import Disposition, JobState, Run, RunReport, Scope, TaskSpec
+from ..mail.receivers import RECEIVER_TASKS
 from ..processes.node import SimNode
 from ..trace import TraceStep
 
@@ -264,10 +267,8 @@ class JobHistories:
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
-        self.started: dict[
-            JobId, list[JobId]
-        ] = {}  # the first job with a custom id -> those that messages have started
-        self._starts: dict[str, Enqueue] = {}  # custom id -> the call with which messages start its jobs
+        self.started: dict[JobId, list[JobId]] = {}  # the first job with a custom id -> all jobs with that id
+        self.starts: dict[str, Enqueue] = {}  # the custom id of a receiver -> the call that creates its jobs
         self._mailboxes: dict[JobId, Mailbox] = {}  # every letter that a job has got on any primary
         self._unseen: dict[JobId, JobHistory] = {}  # the log entries of jobs whose history begins with their first run
 
@@ -289,16 +290,20 @@ class JobHistories:
             if isinstance(call, AbandonRequest):
                 continue
             self.pending_calls[node, caller] = (call, step.at_us)
-            if isinstance(call, Enqueue):
+            start = call.start if isinstance(call, SendMail) else call
+            if isinstance(start, Enqueue) and start.key and start.task == RECEIVER_TASKS[0]:
+                self.starts[start.key] = start  # Only the log shows which job gets the custom id.
+            elif isinstance(call, Enqueue):
                 self._on_enqueue(node, call, step.at_us)
-                continue
-            if isinstance(call, SendMail) and call.start is not None:
-                self._starts[call.start.key] = call.start
             elif isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
                 self._request_cancel_of_successors(call.job, step.at_us)
             elif isinstance(call, RetryFailedJob):
                 self.revived.add(call.job)
+            elif isinstance(call, TendChildren) and call.action is ChildAction.RETRY:
+                for job, _ in call.children:
+                    self.revived.add(job)
+                    self.logged(job).pending_revivals.add((node, caller))
             elif isinstance(call, WakeJob):
                 self._named_in_wakes.add(call.job)
                 self._wake_attempts.setdefault(call.job, set()).add(call.attempt)
@@ -324,7 +329,7 @@ class JobHistories:
                     self.jobs[record.job].was_in_doubt = True
             if isinstance(entry, Put) and entry.header.unique is not None:
                 self._record_reissue(entry, entry.header.unique)
-            if isinstance(entry, Put) and entry.header.key in self._starts:
+            if isinstance(entry, Put) and entry.header.key in self.starts:
                 self._record_start(node, entry, step.at_us)
             elif isinstance(entry, Delivered):
                 self._mailboxes[entry.job] = self._mailboxes.get(entry.job, NO_MAIL).changed(entry.letters)
@@ -366,6 +371,8 @@ class JobHistories:
                 if isinstance(call, RetryFailedJob) and call.job in self.jobs:
                     for job in (call.job, *self.jobs[call.job].steps):
                         self.jobs[job].pending_revivals.discard((node, caller))
+                for job, _ in call.children if isinstance(call, TendChildren) else ():
+                    self.logged(job).pending_revivals.discard((node, caller))
                 self._on_answer(node, call, since_us, answer, step.at_us)
             if isinstance(caller, int):
                 # Only local calls are removed: a client may resend a request and get another reply.
@@ -410,13 +417,13 @@ class JobHistories:
         return job in self._mailboxes
 
     def _record_start(self, node: SimNode, entry: Put, at_us: int) -> None:
-        """Record a job that a message has started, as if the `start` of that message had enqueued it."""
-        ((job, _),), call = entry.jobs, self._starts[entry.header.key]
+        """Record a receiver that has got a custom id, as if a call had named its internal id."""
+        ((job, _),), call = entry.jobs, self.starts[entry.header.key]
         first, params = call.jobs[0]
         self._on_enqueue(node, replace(call, jobs=[(job, params)]), at_us)
         self._mailboxes[job] = self._mailboxes.get(job, NO_MAIL).changed([*entry.mailbox])
         self.started.setdefault(first, []).append(job)
-        self._coverage["job started by a message"] += 1
+        self._coverage["job started by a message"] += bool(entry.mailbox)
 
     def _record_reissue(self, entry: Put, unique: UniqueKey) -> None:
         """Create the history of a job that a merge has enqueued for a call whose own job had finished."""
@@ -468,7 +475,7 @@ class JobHistories:
             history.pending_count += 1
 
     def _on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
-        if isinstance(call, Enqueue):
+        if isinstance(call, Enqueue) and call.key not in self.starts:
             duplicates = self._record_duplicates(call, answer, at_us) if isinstance(answer, Accepted) else ()
             for job in (*[job for job, _ in call.jobs], *_step_ids(call)):
                 history = self.jobs.get(job)

@@ -1,7 +1,8 @@
 """Checks that every accepted message is received once, or is reported as unread (guarantees P1, P2 and P7).
 
-- A message is *received* when a primary logs the step that has taken it. Two confirmed steps take one message only if
-  their primaries were apart, or the first step was lost with all its copies.
+- A message is *received* when a run with the step that has taken it succeeds or starts afresh. For a job that is
+  cancelled or discarded, the step is enough. Any other step can be in a record that a merge drops.
+- Two confirmed steps take one message only if their primaries were apart, or the first step was lost.
 - A queued message that its job has not received becomes a failed job, or stays with its job if that has failed.
 - An event alone reports a plain message, or a message whose job a caller has cancelled or discarded.
 
@@ -14,6 +15,7 @@ from dataclasses import dataclass, field
 
 from ...codec.step_record import CallId, read_entries
 from ...core.limits import Limits
+from ...core.schema.continuations import fresh_start_in
 from ...core.schema.effects import Emit
 from ...core.schema.entries import CheckpointSaved, Put
 from ...core.schema.events import MessagesUnread
@@ -22,7 +24,7 @@ from ...core.schema.mail import MESSAGE_KINDS, Letter, LetterKind
 from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import Accepted, ActionResult, Answer, Call, SaveCheckpoint, SendMail
 from ...core.schema.stored_as_jobs import MESSAGE_TASK
-from ...core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
+from ...core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, Disposition, Run, RunReport
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
@@ -37,6 +39,7 @@ class _Message:
 
     Attributes:
         job: The job to which the message was sent. With a custom id, that is the first job with the id.
+        is_taken: Whether a primary has logged a step with the message.
         is_settled: Whether a job has received the message, or a failed job keeps it.
         takers: The jobs and calls whose steps with this message were confirmed, each with the time.
     """
@@ -45,6 +48,7 @@ class _Message:
     letter: Letter
     calls_count: int = 0
     accepted_us: int = 0
+    is_taken: bool = False
     is_settled: bool = False
     takers: dict[tuple[JobId, CallId], int] = field(default_factory=dict[tuple[JobId, CallId], int])
 
@@ -58,7 +62,6 @@ class MessageChecker:
         self._limits = limits
         self._coverage = coverage
         self._messages: dict[bytes, _Message] = {}  # by value
-        self._first_jobs: dict[str, JobId] = {}  # by custom id
         self._logged = Counter[JobId]()  # `_Message.job` -> how many of its messages only an event has reported
 
     def after_step(self, step: TraceStep) -> None:
@@ -70,13 +73,12 @@ class MessageChecker:
         for _, call in step.calls:
             if isinstance(call, SendMail) and (letter := call.letters[0]).kind in MESSAGE_KINDS:
                 self._messages.setdefault(letter.value, _Message(call.job, letter)).calls_count += 1
-                self._first_jobs |= {} if call.start is None else {call.start.key: call.job}
         if not self._messages:
             return
         for _, entry in step.entries:
             if isinstance(entry, CheckpointSaved):
                 for message, _ in self._taken_in(entry.job, entry.state.removeprefix(STEP_RECORD_PREFIX)):
-                    message.is_settled = True
+                    message.is_taken = True
             elif isinstance(entry, Put) and entry.header.task == MESSAGE_TASK:
                 # Of all parcels, only the failed job of a message has arguments.
                 for letter in entry.mailbox if any(params != NO_PARAMS for _, params in entry.jobs) else ():
@@ -85,7 +87,8 @@ class MessageChecker:
                     self._require_unreceived(self._messages[letter.value], "was reported as unread", step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(event := effect.event, MessagesUnread):
-                self._logged[self._first_jobs.get(event.key, event.job)] += event.count - event.kept
+                start = self._histories.starts.get(event.key)
+                self._logged[event.job if start is None else start.jobs[0][0]] += event.count - event.kept
 
     def on_answer(self, call: Call, answer: Answer, at_us: int) -> None:
         """Record that a message was accepted, or that a step with a message was confirmed.
@@ -104,6 +107,11 @@ class MessageChecker:
                     self._require_unreceived(message, "was received again", at_us)
                     message.takers[call.job, taker] = at_us
 
+    def on_run_end(self, run: Run, report: RunReport) -> None:
+        if report.disposition is Disposition.DONE or fresh_start_in(report.outcome.result) is not None:
+            for message, _ in self._taken_in(run.job, run.checkpoint.removeprefix(STEP_RECORD_PREFIX)):
+                message.is_settled = True
+
     def _taken_in(self, job: JobId, appended: bytes) -> Iterator[tuple[_Message, CallId]]:
         """Yield the messages that an append to a step record takes, each with its call."""
         if self._histories.uses_mail(job):
@@ -121,7 +129,7 @@ class MessageChecker:
             since_us, limits.backups, at_us
         )
         may_be_forgotten = at_us - since_us > 900 * limits.id_ttl_ms or limits.ids_max_count < Limits().ids_max_count
-        if not exemption and message.calls_count > 1 and message.job in self._first_jobs.values() and may_be_forgotten:
+        if not exemption and message.calls_count > 1 and message.job in self._histories.started and may_be_forgotten:
             exemption = "it was sent again after its id had expired"
         if not exemption:
             jobs = [job for job, _ in message.takers]
@@ -136,10 +144,14 @@ class MessageChecker:
         """
         stored = {letter.value for _, record in stored_records(live_nodes) for letter in record.mailbox}
         logged = self._logged.copy()
-        for value, message in self._messages.items():
-            if not message.accepted_us or message.is_settled or value in stored:
+        # An event does not name its messages. A fault that explains a later loss also explains an earlier one.
+        for message in sorted(self._messages.values(), key=lambda item: -item.accepted_us):
+            if not message.accepted_us or message.is_settled or message.letter.value in stored:
                 continue
-            if logged[message.job] and self._may_be_only_logged(message):
+            is_given_up = self._is_given_up(message.job)
+            if is_given_up and message.is_taken:
+                continue
+            if logged[message.job] and (is_given_up or message.letter.kind is LetterKind.PLAIN):
                 logged[message.job] -= 1
                 self._coverage["unread message logged"] += 1
             elif exemption := self._staleness.find_loss(message.accepted_us, self._limits.backups, now_us):
@@ -148,8 +160,7 @@ class MessageChecker:
                 problem = "P1: an accepted message was neither received nor reported"
                 raise InvariantViolation(problem, message.letter.id, message.job)
 
-    def _may_be_only_logged(self, message: _Message) -> bool:
-        jobs = self._histories.started.get(message.job, [message.job])
-        histories = filter(None, map(self._histories.jobs.get, jobs))
-        is_given_up = any(history.cancel_requested_us or history.was_discard_requested for history in histories)
-        return message.letter.kind is LetterKind.PLAIN or is_given_up
+    def _is_given_up(self, first: JobId) -> bool:
+        """Return whether a caller has tried to cancel or discard a job, or a later one with its custom id."""
+        histories = filter(None, map(self._histories.jobs.get, self._histories.started.get(first, [first])))
+        return any(history.cancel_requested_us or history.was_discard_requested for history in histories)

@@ -6,10 +6,9 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from ...codec.step_record import read_entries
 from ...codec.values import encode
 from ...core.schema.ids import IdSource, JobId, keyed_id
-from ...core.schema.mail import Letter, LetterKind, message_id
+from ...core.schema.mail import AWAITED_PREFIX, Letter, LetterKind, has_awaited_letter, message_id
 from ...core.schema.records import JobRecord
 from ...core.schema.requests import (
     Accepted,
@@ -23,11 +22,11 @@ from ...core.schema.requests import (
     RetryFailedJob,
     SendMail,
 )
-from ...core.schema.values import JOB_WAITING, JobState
+from ...core.schema.values import JobState
 from ..checkers.children import stored_records
 from ..faults.target import FaultTarget
 from .parents import PARENT_TASK
-from .receivers import PLAIN_NAME, QUEUED_NAME, RECEIVER_TASKS, next_message
+from .receivers import PLAIN_NAME, QUEUED_NAME, RECEIVER_TASKS
 
 CALL_EVERY_MS = 300
 _RECEIVER_TASK = RECEIVER_TASKS[0]
@@ -65,7 +64,7 @@ class MailCallers:
             self._failed = [info.job for info in answer.jobs]
         elif isinstance(answer, Accepted) and isinstance(call, Enqueue):
             self._jobs += answer.jobs
-            self._receivers += answer.jobs * (call.task == _RECEIVER_TASK)
+            self._receivers += answer.jobs * (call.task == _RECEIVER_TASK and not call.key)
         elif isinstance(answer, Accepted) and isinstance(call, SendMail) and call.start is not None:
             self._jobs += [job for job in answer.jobs if job not in self._jobs]
 
@@ -102,12 +101,14 @@ class MailCallers:
         return self._sent[-1]
 
     def _send_or_start(self) -> Call:
-        """Return a call for a custom id. Some of these calls cannot start a job, and none of those is repeated."""
+        """Return a call for a custom id. Some only send, and some only enqueue. None of those is repeated."""
         key = self._rng.choice(("cart-1", "cart-2"))
         job = keyed_id(_RECEIVER_TASK, key)
         if self._rng.random() < 0.2:
             return SendMail(job, [self._queued(job)])
         start = Enqueue(_RECEIVER_TASK, [(job, encode({}, "params"))], keyed=True, key=key)
+        if self._rng.random() < 0.15:
+            return start
         self._sent.append(SendMail(job, [self._queued(job)], start))
         return self._sent[-1]
 
@@ -135,8 +136,8 @@ class MailCallers:
 
 
 def _is_idle_receiver(record: JobRecord) -> bool:
-    failure = None if record.outcome is None else record.outcome.failure
-    if record.state is not JobState.DELAYED or failure is None or failure.kind != JOB_WAITING:
-        return False
-    entries = [*read_entries(record.checkpoint)] if record.header.task in RECEIVER_TASKS else []
-    return bool(entries) and next_message(entries[-1].call, record.mailbox, entries) is None
+    """Return whether a job is suspended, and its last run has seen all messages that it waits for."""
+    awaited = b"" if record.outcome is None else record.outcome.result
+    is_waiting = record.state is JobState.DELAYED and awaited.startswith(AWAITED_PREFIX)
+    is_receiver = record.header.task in RECEIVER_TASKS
+    return is_waiting and is_receiver and not has_awaited_letter(awaited, record.mailbox, record.mailbox)

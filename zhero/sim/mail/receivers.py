@@ -33,7 +33,7 @@ async def receive_messages(run: MailRun) -> None:
 async def _receive(run: MailRun, call: CallId, timeout_ms: int) -> None:
     has_waited = bool(run.saved(call))
     await run.fetch()
-    while (message := next_message(call, run.letters.values(), run.entries)) is None:
+    while (message := _next_message(call, run.letters.values(), run.entries)) is None:
         if has_waited and timeout_ms:
             run.coverage["wait for a message timed out"] += 1
             return await run.save(RecordEntry(call, EntryOutcome.TIMED_OUT))
@@ -43,7 +43,7 @@ async def _receive(run: MailRun, call: CallId, timeout_ms: int) -> None:
     await run.save(RecordEntry(call, EntryOutcome.RETURNED, data=message.value, letter=message.id.to_bytes(16)))
 
 
-def next_message(call: CallId, letters: Iterable[Letter], entries: Iterable[RecordEntry]) -> Letter | None:
+def _next_message(call: CallId, letters: Iterable[Letter], entries: Iterable[RecordEntry]) -> Letter | None:
     """Return the message that a call of `receive` gets, given the job's step record."""
     if call.kind is CallKind.MESSAGE:
         wanted = message_id(call.name, call.digest.decode())
