@@ -9,7 +9,6 @@ shards have changed, the courier therefore asks the owner once about the unfinis
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from functools import partial
 from itertools import batched, count
 from typing import NamedTuple
@@ -176,9 +175,7 @@ class Courier:
         for item in self._routes[route]:
             if size >= CALL_BYTES:
                 break
-            letters.append(
-                item.letter if errand is Errand.START or not item.letter.start else replace(item.letter, start=None)
-            )
+            letters.append(item.letter)
             size += item.letter.size
         children = [(letter.job, job) for letter in letters]
         call = TendChildren(ChildAction.CANCEL, children) if errand is Errand.CANCEL else SendMail(job, letters)

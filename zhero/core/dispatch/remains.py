@@ -4,6 +4,7 @@ An entry and its parcels form one atomic batch, like a failure and its handler (
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from ..jobs.lineage import log_id_of
 from ..replication.log import ShardLog
@@ -56,9 +57,18 @@ def pack_leftovers(
         letters = [letter for letter in letters if letter.id in among]
     if not letters or record.header.task == MESSAGE_TASK:
         return []
-    parcel = Parcel(errand, record.job, letters, record.header.key, bool(record.header.sensitive))
+    parcels = [Parcel(errand, record.job, letters, record.header.key, bool(record.header.sensitive))]
+    if errand is Errand.DELIVER:  # The job has not had its chance to read them, so even its first message goes on.
+        parcels = [parcels[0]._replace(letters=[it for it in letters if it.start is None]), *passing_on(letters)]
     # A merge discards this copy's step record, and with it the fact that a message was read.
-    return [pack(log, parcel, now_ms, record if among is None else None)]
+    return [pack(log, parcel, now_ms, record if among is None else None) for parcel in parcels if parcel.letters]
+
+
+def passing_on(letters: Iterable[Letter]) -> list[Parcel]:
+    """Return the parcel that takes the messages with `start` to the next job with their custom id, if there are any."""
+    starts = [(it, replace(it.start, hops=it.start.hops + 1, has_started=False)) for it in letters if it.start]
+    moved = [replace(letter, start=start) for letter, start in starts]
+    return [Parcel(Errand.START, start.first_job, moved) for _, start in starts[:1]]
 
 
 def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:

@@ -14,7 +14,7 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import NEVER_MS
 from .failure_handlers import append_final
-from .remains import append_with, pack
+from .remains import append_with, pack, passing_on
 
 MESSAGE_UNREAD = "MessageUnread"
 """The `Failure.kind` of the failed job that keeps an unread message."""
@@ -38,10 +38,7 @@ def settle_leftovers(
     for letter in kept:
         _keep(log, parcel._replace(errand=Errand.DELIVER, letters=[letter]), codec, now_ms)
     puts = [pack(log, Parcel(Errand.CANCEL, parcel.job, links), now_ms)] if links else []
-    if passed_on:
-        start = passed_on[0].start
-        assert start is not None
-        puts.append(pack(log, Parcel(Errand.START, start.first_job, [*map(_after_hop, passed_on)]), now_ms))
+    puts += [pack(log, successor, now_ms) for successor in passing_on(passed_on)]
     if log.shard.jobs.is_live(row):  # A retried message has become a failed job again.
         append_with(log, Moved([row]), puts)
 
@@ -49,11 +46,6 @@ def settle_leftovers(
 def _is_old(letter: Letter) -> bool:
     """Return whether a message comes from a message job that a receiver with zhero 0.5.0 could read."""
     return not letter.log_id and (letter.number > 0 or letter.kind is LetterKind.PLAIN)
-
-
-def _after_hop(letter: Letter) -> Letter:
-    assert letter.start is not None
-    return replace(letter, start=replace(letter.start, hops=letter.start.hops + 1))
 
 
 def _keep(log: ShardLog, parcel: Parcel, codec: Codec, now_ms: int) -> None:

@@ -120,8 +120,8 @@ class ShardMerge:
             self._list_new_logs(chunk, first)
         if first != Chunk():
             self.target.append(Imported(self._source, first))
+        mail = MailMerge(self.target, self._source_logs, _mentioned_in(chunk), chunk)  # before any job is dropped
         chunk = self._without_origin.prepare(self._freed.prepare(chunk))
-        mail = MailMerge(self.target, self._source_logs, _mentioned_in(chunk), chunk)
         try:
             count = merge(
                 self.target,

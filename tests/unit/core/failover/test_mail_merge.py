@@ -1,0 +1,91 @@
+"""A merge loses no message, whatever has become of its job on the other side of a partition."""
+
+from functools import partial
+
+import pytest
+
+from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from zhero.codec.values import encode
+from zhero.core.schema.events import MessagesUnread
+from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.mail import Letter, LetterKind
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, SendMail
+from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport
+
+CART = keyed_id("t", "cart")
+START = Enqueue("t", [(CART, NO_PARAMS)], keyed=True, key="cart")
+both_directions = pytest.mark.parametrize("is_owner_first", [True, False])
+
+
+def message(number: int) -> Letter:
+    return Letter(LetterKind.QUEUED, JobId(number), "item", value=encode(number, "message"))
+
+
+def split(is_owner_first: bool) -> tuple[Cluster, Peer, Peer]:
+    """Return a partitioned cluster and its peers. Their runs last until the test finishes them."""
+    cluster = form_cluster("a", "b", run_duration_ms=None)
+    first, second = sorted(cluster.peers.values(), key=lambda peer: peer.is_owner != is_owner_first)
+    cluster.cut("a", "b")
+    cluster.run(30_000)
+    return cluster, first, second
+
+
+def heal(cluster: Cluster) -> None:
+    cluster.heal()
+    cluster.until(lambda: all(len(peer.member_names) == 2 for peer in cluster.peers.values()), 50_000)
+    cluster.run(3_000)
+
+
+def accept(peer: Peer, call: SendMail | Enqueue) -> None:
+    assert isinstance(peer.ask_and_wait(call), Accepted)
+    peer.cluster.run(100)
+
+
+def succeed(peer: Peer) -> None:
+    run = peer.runs[-1]
+    peer.do(
+        partial(peer.engine.executor.handle_finished, [RunReport(run.job, run.attempt, Disposition.DONE, SUCCEEDED)])
+    )
+    peer.cluster.run(100)
+
+
+def cart_letters(cluster: Cluster) -> list[Letter]:
+    """Return the letters of the unfinished job with the custom id."""
+    shard = owner_of(cluster).engine.status.shards.delayed.shard
+    record = shard.jobs.peek_record(shard.latest_with_id(CART))
+    return [] if record is None else [*record.mailbox]
+
+
+@both_directions
+def test_message_starts_a_new_job_if_a_merge_ends_the_one_that_it_has_started(is_owner_first: bool) -> None:
+    cluster, first, second = split(is_owner_first)
+    accept(first, START)
+    succeed(first)
+    accept(second, SendMail(CART, [message(1)], START))
+    heal(cluster)
+    assert [letter.id for letter in cart_letters(cluster)] == [1]
+    assert not first.events_of(MessagesUnread) + second.events_of(MessagesUnread)
+
+
+@both_directions
+def test_message_that_a_merge_forwards_can_still_start_a_job(is_owner_first: bool) -> None:
+    cluster, first, second = split(is_owner_first)
+    accept(first, START)
+    succeed(first)
+    accept(first, SendMail(CART, [message(1)], START))
+    accept(second, START)
+    accept(second, SendMail(CART, [message(2)], START))
+    heal(cluster)
+    assert {letter.id for letter in cart_letters(cluster) if letter.start is not None} == {1, 2}
+
+
+@both_directions
+def test_message_survives_a_job_that_yields_its_id_in_a_merge(is_owner_first: bool) -> None:
+    cluster, first, second = split(is_owner_first)
+    accept(first, START)
+    accept(first, SendMail(CART, [message(1)], START))
+    first.ask(CancelJob(CART))  # The run does not stop, so the job stays.
+    accept(second, START)
+    heal(cluster)
+    assert [letter.id for letter in cart_letters(cluster)] == [1]
