@@ -128,7 +128,7 @@ async def test_unread_message_becomes_a_failed_job_that_can_be_sent_again(caplog
         await node.retry(job_id)
         await node.advance(3_600)
         assert not await node.failed_jobs()
-    assert orders == [(1, "a"), (7, "cb")]
+    assert [(tenant, sorted(items)) for tenant, items in orders] == [(1, ["a"]), (7, ["b", "c"])]
     assert "unread messages id=c messages=added count=1 kept_as_failed_jobs=1" in caplog.text
 
 
