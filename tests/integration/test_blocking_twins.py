@@ -42,6 +42,7 @@ INTERNAL = re.compile(r"(.*\.waiting|submit|submit_or_defer|each_part|.*\.handle
 
 api = zhero.Limit("api", rate="1000/s", burst=10)
 approval = zhero.Message("approval", bool)
+numbers = zhero.Message("numbers", int, queued=True)
 
 
 def find_twins() -> Iterator[Callable[..., Any]]:
@@ -151,6 +152,11 @@ class Caller:
 @zhero.task(name="double")
 async def double(number: int) -> int:
     return 2 * number
+
+
+@zhero.task(name="adds")
+async def adds(number: int) -> int:
+    return number + await numbers.receive()
 
 
 @zhero.task(name="fail")
@@ -296,7 +302,7 @@ async def run_scenario(call: Caller) -> None:
 
         return zhero.task(name=function.__name__)(in_thread if call.is_blocking else function)
 
-    tasks = [double, fail, tick, limited, as_task(calls_of_a_job), as_task(saves)]
+    tasks = [double, fail, tick, limited, adds, as_task(calls_of_a_job), as_task(saves)]
     async with zhero.Node(tasks, name="web", data_dir="none", drain_timeout=0.1) as node:
         for use in (use_finished_jobs, use_failed_jobs, use_waiting_jobs, use_schedules, use_batches_and_overrides):
             await use(call, node)
@@ -316,6 +322,8 @@ async def run_scenario(call: Caller) -> None:
             await call.items(node.stream, job.id, after=first.cursor),
         ):
             assert [part.value for part in parts] == ["two"]
+        assert await call(numbers.send, "sum", 3, start=adds, params={"number": 4}, hub=node)
+        assert await node.result("sum") == 7
     async with TestNode([double]) as test_node:
         await test_node.enqueue(double, {"number": 8}, run_in=60)
         await call(test_node.advance, 60, timeout=30)

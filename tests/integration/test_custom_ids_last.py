@@ -82,9 +82,7 @@ async def test_ids_that_zhero_chooses_are_not_refused() -> None:
     async with zhero.Node([charge, charge_once, parent]) as node:
         await use_all_ids(node)
         job = await parent.enqueue()
-        with pytest.raises(zhero.QueueFull):
-            await APPROVAL.send(job.id, 2, key="chosen by the application")
-        await APPROVAL.send(job.id, 2)
+        await APPROVAL.send(job.id, 2, key="not a custom id")
         assert await job.result() == 3
         await node.plan("often", charge_once, frequency="100ms", times=1)
 

@@ -134,16 +134,17 @@ def roll_back(deployment, node):
     return old
 
 
-@pytest.mark.parametrize("release", by_tier("0.4.0", PREVIOUS))
+@pytest.mark.parametrize("release", [*by_tier("0.4.0"), CURRENT])
 def test_job_continues_in_both_directions(deployment, release):
     node = deployment.start(release, "node")
     job = node("(await everything.enqueue()).id")
     node.wait_until(f"waits_for({job!r}, 0)")
     node.stop()
-    node = deployment.start(CURRENT, "node")
+    node = roll_back(deployment, deployment.start(CURRENT, "node"))  # possible until the job has a message
     node(f"go.send({job!r}, 0, key=0)")
     node.wait_until(f"waits_for({job!r}, 1)")
-    node = roll_back(deployment, node)
+    node.stop()
+    node = deployment.start(CURRENT, "rollback")
     node(f"go.send({job!r}, 1, key=1)")
     node.wait_until(f"waits_for({job!r}, 2)")
     node.stop()

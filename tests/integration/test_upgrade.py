@@ -313,10 +313,12 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
 
 
 @pytest.mark.release
-def test_previous_release_opens_the_journal(tmp_path: Path) -> None:
+def test_previous_release_refuses_the_journal_and_leaves_it_whole(tmp_path: Path) -> None:
     with Deployment(tmp_path, APPLICATION) as deployment:
         new = deployment.start(CURRENT, "first")
         job = new("(await hub.enqueue('note', {'text': 'kept'}, run_in=3600)).id")
         new.stop()
-        old = deployment.start(PREVIOUS, "first/0")
-        assert old(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "kept"]
+        with pytest.raises(AssertionError, match="DataDirInvalid"):
+            deployment.start(PREVIOUS, "first/0")
+        new = deployment.start(CURRENT, "first")
+        assert new(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "kept"]

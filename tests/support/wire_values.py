@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from zhero.codec import step_states
 from zhero.core.schema.entries import RetryAt, StepCompleted
 from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.mail import Letter, Mailbox
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.records import JobRecord
 from zhero.core.schema.values import JobInfo, JobState, Status
@@ -45,6 +46,8 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         return st.dictionaries(values(args[0]), values(args[1]), max_size=3)
     if origin in (Union, UnionType):
         return st.one_of(*map(values, args))
+    if hint is Mailbox:
+        return st.lists(values(Letter), max_size=2).map(Mailbox)
     hints = get_type_hints(hint)
     names = [field.name for field in fields(hint)] if is_dataclass(hint) else hint._fields
     built = st.builds(hint, *(values(hints[name]) for name in names))

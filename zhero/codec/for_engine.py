@@ -1,10 +1,10 @@
 """The functions with which the pure core reads encoded values and evaluates cron expressions."""
 
-from ..core.codec import Codec
+from ..core.codec import Codec, MailCodec
 from ..cron.expressions import next_occurrence_ms
 from .celery_ids import CELERY_IDS
 from .dynamic_schedules import SCHEDULES
-from .mail import MAIL
+from .mail import convert, use_of
 from .matching import convert_key, earlier_unique_keys, matches, read_param, unique_key
 from .restores import decode_part
 from .splicing import VALUES
@@ -20,5 +20,5 @@ CODEC = Codec(
     decode_part,
     CELERY_IDS,
     convert_key,
-    MAIL,
+    MailCodec(use_of, convert),
 )

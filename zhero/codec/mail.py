@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from ..core.codec import MailCodec
 from ..core.limits import DURATION_MAX_MS
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, keyed_id
@@ -139,6 +138,3 @@ def _convert(record: JobRecord, at_us: int) -> tuple[tuple[bool, int], JobId, Le
     identity = message_id(name, key) if key or kind is LetterKind.PLAIN else keyed_id(name, str(sender))
     values = bytes(params["value"]), text and str(text), sender, (position + 1) * has_place
     return (False, int(position)), job, Letter(kind, identity, name, key, *values, at_us=at_us)
-
-
-MAIL = MailCodec(use_of, convert)

@@ -154,8 +154,8 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    header = _HeaderLine(FORMAT, VERSION, contents.id, contents.created_at_ms, contents.epoch)
-    yield _encode("header", header)
+    version = VERSION if any(job.record.mailbox for job in contents.jobs.values()) else 3  # 0.5.0 can read that.
+    yield _encode("header", _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch))
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))
     for item in contents.overrides:
