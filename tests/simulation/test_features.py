@@ -57,7 +57,7 @@ def test_node_returns_after_hours_to_a_cluster_of_new_nodes(seed: int) -> None:
 
 
 def test_small_profile_draws_shared_directories_limits_and_deploys() -> None:
-    drawn = [create_simulation(seed, "some", None, (), "small").features for seed in range(30)]
+    drawn = [create_simulation(seed, "some", None, (), "small").features for seed in range(120)]
     assert {feature for features in drawn for feature in features} == {
         "shared",
         "limits",
