@@ -52,6 +52,8 @@ class ChildChecker:
         self._losses = losses
         self._coverage = coverage
         self._children: dict[JobId, _Child] = {}
+        # The cancelled jobs that are no known children yet, each with whether only a result shows that.
+        self._cancelled: dict[JobId, bool] = {}
         self._generations: dict[JobId, int] = {}  # parent -> the latest generation that any primary has logged
 
     def after_step(self, step: TraceStep) -> None:
@@ -70,8 +72,10 @@ class ChildChecker:
                     self._children[job].is_given_up = True
         for _, entry in step.entries:
             self._record_generations(entry)
-            for job in filter(self._children.__contains__, _cancelled_by(entry)):
-                self._on_cancelled(job, step.at_us)
+            self._cancelled |= dict.fromkeys(_cancelled_by(entry), isinstance(entry, Imported))
+        for job in [job for job in self._cancelled if job in self._children]:
+            self._histories.jobs[job].is_forestalled |= self._cancelled.pop(job)
+            self._on_cancelled(job, step.at_us)
 
     def _record_generations(self, entry: Entry) -> None:
         if isinstance(entry, Done):
