@@ -159,7 +159,7 @@ def test_waiting_jobs_move_to_another_node_with_one_slot_and_one_permit(deployme
     node.wait_until("len(children(4)) == 3 and await all_wait_for('child')")
     node("hub.export_jobs('jobs.jsonl')")
     node.stop()
-    assert json.loads((deployment.folder / "jobs.jsonl").read_text().partition("\n")[0])["version"] == 3
+    assert json.loads((deployment.folder / "jobs.jsonl").read_text().partition("\n")[0])["version"] == 4
     node = deployment.start(CURRENT, "one" if move == "export" else "first")
     if move == "export":
         node("hub.import_jobs('jobs.jsonl')")

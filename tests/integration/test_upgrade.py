@@ -250,10 +250,12 @@ def test_jobs_of_both_nodes_are_woken_and_cancelled_by_filter(cluster: Cluster) 
         assert caller("hub.cancel_waiting('note', text='night')") == 2
 
 
-def test_durable_steps_and_messages_work_across_releases(cluster: Cluster) -> None:
+def test_durable_steps_and_messages_work_on_the_previous_release(cluster: Cluster) -> None:
+    """On the other node, `receive` waits for the end of the upgrade (`test_mail_upgrade.py`)."""
     *nodes, old_client, new_client = cluster.callers
+    [worker] = [node("NAME") for node in nodes if node("zhero.__version__").startswith(PREVIOUS)]
     for primary in nodes:
-        for worker, sender in zip(NODES, (old_client, new_client), strict=True):
+        for sender in (old_client, new_client):
             job = primary(f"(await hub.enqueue('durable_{worker}', {{'first': 1}})).id")
             primary.wait_until(f"is_suspended({job!r})")
             sender(f"approval.send({job!r}, 2, hub=hub)")
