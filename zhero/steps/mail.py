@@ -53,6 +53,7 @@ class RunMail:
         self._bells = defaultdict[int, set[Bell]](set)
         self._cursor = 0, 0
         self._is_current = False  # whether the last page has reached the end of the mailbox
+        self._paused_until_ms = 0
         self._next_page: concurrent.futures.Future[bool] | None = None
         self._watch: concurrent.futures.Future[Answer] | None = None
         self._unsent: tuple[list[Letter], concurrent.futures.Future[Answer | None]] | None = None
@@ -91,15 +92,18 @@ class RunMail:
             with self.lock:
                 seen, ring_count, is_current = self._digests[address], self._ring_counts[address], self._is_current
                 letter = look()
-            if letter is not None:
+            if letter is not None and self._paused_until_ms <= self._state.now_ms():
                 return None if is_late and is_after(letter, wait.until_ms) else letter
-            if not is_current:
+            if letter is None and not is_current:
                 await self.fetch(wait)
-            elif is_late:
+                continue
+            if letter is None and is_late:
                 return None
+            if before_waiting is not None:
+                await before_waiting()
+            if letter is not None:  # A run that gets letters steadily would otherwise never notice a pause.
+                await self._waits.wait(wait._replace(until_ms=self._paused_until_ms))
             else:
-                if before_waiting is not None:
-                    await before_waiting()
                 await self._wait(wait._replace(mail=AwaitedMail(address, seen, self.bell(address, ring_count))))
 
     async def _wait(self, wait: BranchWait) -> None:
@@ -216,6 +220,7 @@ class RunMail:
                 self._is_current = False
             elif self._add(answer.letters) or cursor == self._cursor:
                 self._cursor, self._is_current = (answer.count, answer.digest), not answer.has_more
+                self._paused_until_ms = answer.is_paused * (self._state.now_ms() + 2 * RESUME_MS)
             for address in () if self._is_current else [*self._bells]:
                 self.ring(address)
             self._keep_watch()

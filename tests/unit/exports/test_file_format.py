@@ -111,7 +111,7 @@ def edited(number: int, **changes: object) -> list[bytes]:
 
 def test_version_1_is_read_and_differs_only_in_its_header() -> None:
     assert LINES[1:] == GOLDEN.read_bytes().splitlines(keepends=True)[1:]
-    assert json.loads(LINES[0])["version"] == 4
+    assert json.loads(LINES[0])["version"] == 3
     assert read_export(GOLDEN, no_progress) == CONTENTS
 
 

@@ -66,8 +66,9 @@ def test_import_is_refused_if_the_table_would_overflow(monkeypatch: pytest.Monke
         load(peer, Contents(1, overrides=[STRIPE]))
 
 
-def test_file_with_overrides_is_validated() -> None:
+def test_file_with_overrides_has_version_3_and_is_validated() -> None:
     lines = [*export_lines(Contents(1, overrides=[STRIPE]), no_progress)]
+    assert b'"version":3' in lines[0]
     assert lines[1].startswith(b'{"type":"override","limit":"stripe","at_ms":5,"running":1,')
     lines[1] = b'{"type":"override","limit":"stripe","at_ms":5,"starts":1}\n'
     with pytest.raises(ExportInvalid, match="line 2: a value is out of range"):

@@ -178,6 +178,7 @@ class MailCalls:
         if record is None:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}"))
         elif (page := _page(record.mailbox, call)).letters or not call.waits:
+            page.is_paused = self._member_list.pauses.applies_to(record.header, record.params, self._shards.policies)
             self._replies.send(caller, page)
         else:
             self.readers.setdefault(call.job, {})[caller] = replace(call, count=page.count, digest=page.digest)

@@ -17,9 +17,10 @@ from heapq import nsmallest
 
 from ..codec import NO_CODEC, ParamsMatcher
 from ..limits import PAUSES_MAX_COUNT
+from ..rules.policies import Policies, work_of
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
-from ..schema.values import Pause, WorkKey
+from ..schema.values import Header, Pause, WorkKey
 from .renames import Renames
 
 
@@ -58,6 +59,12 @@ class Pauses:
     def is_paused(self, work: WorkKey) -> bool:
         """Return whether a rule pauses the whole task or the queue of these jobs."""
         return bool(self.tasks) and (work[0] in self.tasks or QUEUE_PAUSE_PREFIX + work[2] in self.tasks)
+
+    def applies_to(self, header: Header, params: bytes, policies: Policies) -> bool:
+        """Return whether any rule pauses a job."""
+        if not self.known:
+            return False
+        return self.is_paused(work_of(header, policies)) or bool(self.rules_for(header.task, params))
 
     def _latest(self, key: tuple[str, bytes]) -> Pause | None:
         return self._active.get(key) or self._tombstones.get(key)

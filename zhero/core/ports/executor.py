@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ..components import Components
 from ..rounds import Rounds
-from ..rules.policies import Policies, work_of
+from ..rules.policies import Policies
 from ..schema.effects import Effect
 from ..schema.ids import JobId
 from ..schema.queues import ANY_QUEUE
@@ -91,11 +91,7 @@ class ExecutorPort:
 
     def is_paused(self, run: Run) -> bool:
         """Return whether a pause rule applies to a job that this node has accepted."""
-        pauses, header = self._parts.members.pauses, run.header
-        if not pauses.known:
-            return False
-        work = work_of(header, self._parts.shards.policies)
-        return pauses.is_paused(work) or bool(pauses.rules_for(header.task, run.params))
+        return self._parts.members.pauses.applies_to(run.header, run.params, self.policies)
 
     def can_return(self, job: JobId) -> bool:
         """Return whether a job that the executor has not started may go back to its primary now."""

@@ -593,12 +593,14 @@ class MailPage:
     Attributes:
         count: The number of letters up to the end of this page, including those that no run reads.
         digest: The digest of those letters.
+        is_paused: Whether a pause rule applies to the job, which should then stop at its wait.
     """
 
     letters: list[Letter]
     count: int
     digest: int
     has_more: bool = False
+    is_paused: bool = False
 
 
 @dataclass(slots=True)
