@@ -21,7 +21,8 @@ from zhero.core.jobs.transitions import TRANSITIONS
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema import entries as e
-from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.ids import JobId, NodeId, keyed_id
+from zhero.core.schema.mail import Letter, LetterKind
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
@@ -43,8 +44,15 @@ JOB_ENTRIES = {
     e.FailedJobRemoved: lambda log, value: e.FailedJobRemoved(JOB),
     e.Replaced: lambda log, value: e.Replaced(JOB, value, DUE_MS),
     e.CheckpointSaved: lambda log, value: e.CheckpointSaved(JOB, value),
+    e.Delivered: lambda log, value: delivery(log),
 }
 histories = st.lists(st.tuples(st.integers(0, 20), st.sampled_from([b"x", b"y"])), max_size=7)
+
+
+def delivery(log: ShardLog) -> e.Delivered:
+    log_id, index = log_id_of(log.id), log.last_index + 1
+    letter = Letter(LetterKind.QUEUED, keyed_id("letter", f"{log_id} {index}"), at_us=index, log_id=log_id, index=index)
+    return e.Delivered(JOB, [letter], 1_000, log_id=log_id)
 
 
 def merged(name: str, *sources: ShardLog) -> ShardLog:
@@ -86,11 +94,12 @@ def original() -> ShardLog:
 
 
 def contents(log: ShardLog) -> tuple[object, ...]:
-    """Return the arguments, checkpoint and used retries of the job, or nothing if the job has finished."""
+    """Return the arguments, checkpoint, letters and used retries of the job, or nothing if the job has finished."""
     if not log.shard.jobs.is_live(JOB):
         return ()
     info, record = log.shard.info(JOB), log.shard.jobs.record(JOB)
-    return info.params, b"" if record is None else record.checkpoint, info.tries
+    checkpoint, letters = (b"", set()) if record is None else (record.checkpoint, {it.id for it in record.mailbox})
+    return info.params, checkpoint, letters, info.tries
 
 
 @pytest.mark.slow

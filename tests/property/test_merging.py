@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
+from zhero.core.codec import NO_CODEC
 from zhero.core.dispatch.occurrences import drop_superseded
 from zhero.core.dispatch.primary.dispositions import Dispositions
 from zhero.core.effect_buffer import EffectBuffer
@@ -251,7 +252,9 @@ def test_outdated_scheduled_run_is_not_repeated_if_it_may_have_started(case: str
         requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD)
     else:
         member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
-        Dispositions(member_list, cast("Waiters", None), None, EffectBuffer()).handle_missing(log, A, [job], 3_000)
+        Dispositions(member_list, cast("Waiters", None), None, NO_CODEC, EffectBuffer()).handle_missing(
+            log, A, [job], 3_000
+        )
     log.shard.check()
     assert list(log.shard.jobs.live()) == []
     outcome = log.shard.results.outcome(job)

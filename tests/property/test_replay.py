@@ -67,8 +67,8 @@ def calculate(program, path, now, deadline, effects):
         match statement:
             case ("sleep" | "silence", days):
                 result, now = None, now + days * DAY
-            case ("message", key):
-                result = f"message {key}"
+            case ("message", _):
+                result = f"message {here}"
             case ("parallel", _, branches):
                 ends = [calculate(item, f"{here}/{n}", now, deadline, effects) for n, item in enumerate(branches)]
                 result, now = [item[0] for item in ends], max(item[1] for item in ends)
@@ -92,7 +92,6 @@ class Interpreter:
 
     def __init__(self):
         self.effects = effects = []
-        self.generation = 0
         self.jitter = random.Random(0)
 
         @zhero.step
@@ -146,8 +145,8 @@ class Interpreter:
                     return str(error)
             case ("sleep", days):
                 await zhero.sleep(days * DAY + self.jitter.uniform(0, 30) * (days - 1))
-            case ("message", key):
-                return await note.receive(key=f"{self.generation} {key}")
+            case ("message", _):
+                return await note.receive(key=here)
             case ("silence", days):
                 with contextlib.suppress(TimeoutError):
                     await note.receive(key="never", timeout=days * DAY)
@@ -202,6 +201,22 @@ class Interpreter:
         return "expired"
 
 
+async def send_notes(job, program, path):
+    """Send the plain message of each statement that receives one."""
+    for index, statement in enumerate(program):
+        here = f"{path}.{index}"
+        match statement:
+            case ("message", _):
+                await note.send(job.id, f"message {here}", key=here)
+            case ("parallel", _, branches):
+                for number, branch in enumerate(branches):
+                    await send_notes(job, branch, f"{here}/{number}")
+            case ("loop", body):
+                await send_notes(job, body * 2, here)
+            case ("timeout", _, _, body):
+                await send_notes(job, body, here)
+
+
 async def run_as_job(program, days, *, restarts):
     """Return the result or the error of a program, its effects, and the number of its runs."""
     interpreter, runs = Interpreter(), itertools.count()
@@ -213,8 +228,7 @@ async def run_as_job(program, days, *, restarts):
 
     async with TestNode([job_task(job)], replay=restarts) as node:
         handle = await node.enqueue("job", run_in=60)
-        for key in (1, 2):
-            await note.send(handle.id, f"message {key}", key=f"0 {key}")
+        await send_notes(handle, program, "")
         assert await node.advance(days * DAY + HOUR, timeout=60), "the job has not finished in time"
         (result,) = await asyncio.gather(handle.result(timeout=10), return_exceptions=True)
     return result, Counter(interpreter.effects), next(runs)
@@ -285,7 +299,7 @@ async def run_long_job(generations, redone_index, seconds, letter_count, *, rest
 
     @zhero.task(name="long", result_ttl="3650d")
     async def long(number: int = 0, results: list | None = None) -> list:
-        results, interpreter.generation = [*(results or ())], number
+        results = [*(results or ())]
         with contextlib.nullcontext() if restarts else interpreter:
             for index, statement in enumerate(generations[number]):
                 await interpreter.act(f"mark {number} {index}")
@@ -298,8 +312,9 @@ async def run_long_job(generations, redone_index, seconds, letter_count, *, rest
 
     async with TestNode([long, interpreter.child], replay=restarts) as node:
         job = await long.options(run_in=60).enqueue()
-        for number, key in itertools.product(range(len(generations)), (1, 2)):
-            await note.send(job.id, f"message {key}", key=f"{number} {key}")
+        for number, program in enumerate(generations):
+            for index, statement in enumerate(program):
+                await send_notes(job, [statement], f"{number}:{index}")
         for number in range(letter_count):
             await letters.send(job.id, number)
         await node.advance(seconds + HOUR, timeout=60)

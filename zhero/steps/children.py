@@ -110,7 +110,8 @@ class _Invocation:
         self._hub, self._prepared = hub, prepared
         self._job, self._task = run.state.running.run, call.id.name.removesuffix(CHILD_SUFFIX)
         self._wait = BranchWait(None, CHILD_WAIT_PREFIX + self._task, is_for_message=True, call=call.id)
-        self._key = next((entry.data for entry in reversed(call.saved) if entry.data), b"").decode()
+        keys = [entry.data for entry in call.saved if entry.data and entry.outcome is EntryOutcome.WAITING]
+        self._key = keys[-1].decode() if keys else ""
         self._child = keyed_id(self._task, self._key)
         # The marks of the doubts that this run has settled, and the ids of the failures that a retry has repaired.
         self._obsolete = {int.from_bytes(entry.letter) for entry in call.saved}

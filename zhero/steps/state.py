@@ -7,12 +7,21 @@ function ends. A closed run begins no further call, and its outcome is fixed, wh
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, failure_entry, summary_of
+from ..codec.step_record import (
+    CallId,
+    CallKind,
+    EntryOutcome,
+    RecordEntry,
+    failure_entry,
+    read_entries,
+    read_failure,
+    summary_of,
+)
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..core.schema.values import Status
 from ..errors import Discard, RecordFull, Snooze
@@ -136,11 +145,15 @@ class RunState:
         # A job with endless retries must not fill its record with them. Only that of a child affects the next run.
         has_space = self._writer.has_spare_space
         kinds = (CallKind.STEP, CallKind.CHILD) if has_space else (CallKind.CHILD,)
-        return self._timed_out * has_space + [
+        raised = [it for it in [*self.deferred] if it.outcome is EntryOutcome.RAISED and it not in self._sent]
+        has_gone_on = self._timed_out or any(entry.call.kind is not CallKind.CHILD for entry in raised)
+        reopened = {} if has_gone_on else _unhandled_children(read_entries(self.running.run.checkpoint))
+        failures = [
             failure_entry(entry.call, summary_of(entry.data), entry.duration_ms, entry.until_ms)
-            for entry in [*self.deferred]
-            if entry.call.kind in kinds and entry.outcome is EntryOutcome.RAISED and entry not in self._sent
+            for entry in [*reopened, *raised]
+            if entry.call.kind in kinds
         ]
+        return [*reopened.values(), *self._timed_out * has_space, *failures]
 
     async def _save_last_entries(self) -> None:
         """Save the failed children, and the messages that calls have given back, which would count as read."""
@@ -203,3 +216,21 @@ class RunState:
         if self._writer.latest is not None and not self._writer.latest.done() and self.running.stop is None:
             await result_of(self._writer.latest)  # Its branch was cancelled.
         return self._outcome
+
+
+def _unhandled_children(entries: Iterable[RecordEntry]) -> dict[RecordEntry, RecordEntry]:
+    """Return the saved errors of children after which no call has begun, each with the entry that reopens its call.
+
+    Such an error was saved only because the run had to wait for other calls, as with `return_exceptions=True`.
+    """
+    latest, waiting, last_begun = dict[CallId, RecordEntry](), dict[CallId, RecordEntry](), -1
+    for index, entry in enumerate(entries):
+        if entry.is_call:
+            last_begun = last_begun if entry.call in latest else index
+            latest[entry.call] = entry
+            if entry.call.kind is CallKind.CHILD and entry.outcome is EntryOutcome.WAITING:
+                waiting[entry.call] = entry._replace(pause=None)
+        elif (failure := read_failure(entry)) is not None and failure[0].kind is CallKind.STEP:
+            last_begun = index
+    errors = [latest[call] for call in waiting if latest[call].outcome is EntryOutcome.RAISED]
+    return {entry: waiting[entry.call] for entry in errors if (entry.seen_after or 0) > last_begun}

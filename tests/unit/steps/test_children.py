@@ -297,6 +297,33 @@ async def test_automatic_retry_repeats_a_failed_child_unless_it_is_at_most_once(
     assert sorted(page for page, _ in started) == [0, *[1] * run_count, 2]
 
 
+@pytest.mark.parametrize("compensates", [False, True])
+async def test_error_that_was_kept_while_a_sibling_ran_is_repaired_unless_a_step_has_followed(compensates):
+    convert, _ = flaky_task(broken := {0})
+
+    @zhero.step
+    async def refund():
+        if broken:
+            raise OSError
+
+    async def run():
+        results = await asyncio.gather(convert.invoke(0), price.invoke(1, DAY), return_exceptions=True)
+        if isinstance(results[0], Exception):
+            if compensates:
+                await refund()
+            raise results[0]
+        return results[0]
+
+    async with TestNode([job_task(run, retries=0), convert, price]) as node:
+        job = await node.enqueue("job")
+        await node.advance(2 * DAY)
+        broken.clear()
+        await node.retry(job.id)
+        await node.advance(60)
+        assert (await node.job(job.id)).stage == ("failed" if compensates else "succeeded")
+    assert len(started) == (2 if compensates else 3)
+
+
 async def test_error_that_the_parent_has_handled_is_replayed_until_a_retry_from_the_call():
     async def run():
         with suppress(zhero.JobFailed):
