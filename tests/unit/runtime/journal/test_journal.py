@@ -365,7 +365,7 @@ OLD = sorted((Path(__file__).parents[2] / "golden").glob("journal_*.sqlite"))
 
 Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a failed job of
 "bad", a result of 42, and the hourly schedule of "tick". No table is empty: some data is compacted, and some is in the
-log. zhero 0.2.0, 0.3.0 and 0.4.0 wrote the journals of versions 3, 4 and 5, each by migrating the previous one.
+log. zhero 0.2.0 to 0.5.0 wrote the journals of versions 3 to 6, each by migrating the previous one.
 """
 
 
@@ -446,7 +446,7 @@ def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> No
         assert summary_of(recorder.journal) == first
 
 
-@pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
+@pytest.mark.parametrize("old", OLD[:3], ids=lambda file: file.stem)  # Later ones need no new table.
 def test_migration_waits_for_space_without_preventing_the_start(
     old: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
