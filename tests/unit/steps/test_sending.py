@@ -104,6 +104,22 @@ async def test_cancelled_job_passes_its_unread_messages_on():
     assert orders == [(7, "b")]
 
 
+async def test_plain_message_is_refused_by_the_job_that_has_it_and_starts_the_next_job():
+    ping, got = zhero.Message("ping", int), []
+
+    async def run():
+        value = await ping.receive()
+        await zhero.sleep(60)
+        got.append(value)
+
+    async with TestNode([task := job_task(run)]) as node:
+        assert [await ping.send("c", value, start=task) for value in (1, 2)] == [True, False]
+        await node.advance(120)
+        assert await ping.send("c", 3, start=task)
+        await node.advance(120)
+    assert got == [1, 3]
+
+
 async def test_job_that_ignores_its_first_message_does_not_start_for_ever():
     async with TestNode([cart]) as node:
         await add("a", size=0)

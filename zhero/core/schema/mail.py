@@ -119,7 +119,8 @@ class Letter:
     def receipt(self) -> JobId:
         """The id by which a shard remembers a letter with `start` after its job has ended."""
         assert self.start is not None
-        return keyed_id(f"receipt {self.start.hops}", f"{self.start.first_job} {self.id}")
+        identity = self.id if self.key else self.id ^ self.sender  # Plain messages without a key all have one id.
+        return keyed_id(f"receipt {self.start.hops}", f"{self.start.first_job} {identity}")
 
 
 @lru_cache(maxsize=1_000)
