@@ -63,7 +63,7 @@ class ChildChecker:
             InvariantViolation: A child is cancelled without a cause.
         """
         for _, call in step.calls:
-            if isinstance(call, Enqueue) and call.parent:
+            if isinstance(call, Enqueue) and call.parent and call.keyed:  # A damaged frame can name a parent too.
                 ((job, params),) = call.jobs
                 self._children.setdefault(job, _Child(call.parent, decode(params)["generation"], step.at_us))
                 self._generations.setdefault(call.parent, 0)
