@@ -91,7 +91,8 @@ async def test_lookups_find_the_next_job_in_the_history() -> None:
         assert [view.params for view in views] == [{"text": "today"}] * 3
 
 
-async def test_cancelled_job_that_still_runs_refuses_its_id() -> None:
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_cancelled_job_that_still_runs_refuses_its_id(is_stored: bool) -> None:
     has_started, may_end = threading.Event(), threading.Event()
 
     @zhero.task(result_ttl=60)
@@ -107,10 +108,18 @@ async def test_cancelled_job_that_still_runs_refuses_its_id() -> None:
         assert await node.cancel("visit")
         with pytest.raises(zhero.ParamsInvalid, match="was cancelled, but has not ended"):
             await export.options(id="visit").enqueue("new")
+        jobs = [(keyed_id(export.name, "visit"), encode({"text": "new"}, "params"))]
+        stored = Enqueue(export.name, jobs, keyed=True, key="visit", is_resent=True, called_at_ms=1)
+        with pytest.raises(zhero.ParamsInvalid, match="was cancelled, but has not ended"):
+            await channel_of(node).request(stored, Accepted)
         may_end.set()
         with pytest.raises(zhero.JobCancelled):
             await job.result(TIMEOUT_S)
-        assert await (await export.options(id="visit").enqueue("new")).result(TIMEOUT_S) == "new"
+        if is_stored:
+            assert not (await channel_of(node).request(stored, Accepted)).existed
+        else:
+            await export.options(id="visit").enqueue("new")
+        assert await node.result("visit", TIMEOUT_S) == "new"
 
 
 async def test_concurrent_calls_create_one_job() -> None:

@@ -233,14 +233,14 @@ class Admission:
         """
         if not call.key:
             return self._put_new(log, call, now_ms)
-        shard, ((first, params),) = log.shard, call.jobs
+        ((first, params),) = call.jobs
         for name in self._member_list.renames.other_names(call.task):
             other = self._latest_with_id(log, keyed_id(name, call.key), now_ms)
-            if self.known_ids([other]) and (held := self._check_holder(shard, other, other, call)):
+            if self.known_ids([other]) and (held := self._check_holder(log, other, other, call, now_ms)):
                 return held, 0
         if not self.known_ids([latest := self._latest_with_id(log, first, now_ms)]):
             return self._put_with_id(log, call, first, now_ms)
-        if held := self._check_holder(shard, first, latest, call):
+        if held := self._check_holder(log, first, latest, call, now_ms):
             return held, 0
         if call.is_in_doubt and has_at_most_once_job(call, self._specs):
             return IN_DOUBT, 0
@@ -304,20 +304,23 @@ class Admission:
         self._imports.merge_results_of_id(first, log, now_ms)
         return log.shard.latest_with_id(first)
 
-    def _check_holder(self, shard: Shard, first: JobId, latest: JobId, call: Enqueue) -> Accepted | Refused | None:
+    def _check_holder(
+        self, log: ShardLog, first: JobId, latest: JobId, call: Enqueue, now_ms: int
+    ) -> Accepted | Refused | None:
         """Return the answer to a call whose custom id the job `latest` has had, or None if the call gets a new job."""
-        if not _can_free_id(latest, call):
+        shard, created = log.shard, stored_call_id(first, call.called_at_ms)
+        if not _can_free_id(latest, call) or (call.called_at_ms and shard.resolve(created) != created):
             return Accepted([first], True)
-        record = shard.jobs.records.get(latest)
-        # The run may still succeed and keep the id. A stored call has no caller who could wait for that.
-        if record is not None and record.cancel_requested and not call.called_at_ms:
+        record, postponed = shard.jobs.records.get(latest), stored_call_id(latest, -call.called_at_ms)
+        was_postponed = shard.resolve(postponed) != postponed
+        if record is not None and record.cancel_requested:  # The run may still succeed and keep the id.
+            if call.called_at_ms and not was_postponed:  # The mark shows the next try that the call is no duplicate.
+                append_successors(log, [(postponed, latest)], now_ms)
             text = f"job {call.key!r} was cancelled, but has not ended: wait for its `result` before you reuse its id"
             return Refused(Refusal.PARAMS_INVALID, text)
         if (ended_at_ms := shard.freed_at_ms(latest)) is None:
             return Accepted([first], True)
-        if call.called_at_ms and shard.resolve(mark := stored_call_id(first, call.called_at_ms)) != mark:
-            return Accepted([first], True)
-        if latest in call.cancelled:
+        if was_postponed or latest in call.cancelled:
             return None
         ended_at_ms += self._member_list.pauses.wall_clock_offset_ms
         if call.first_sent_at_ms and call.first_sent_at_ms <= ended_at_ms + CLOCK_ERROR_MS:
