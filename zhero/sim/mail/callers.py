@@ -48,6 +48,8 @@ class MailCallers:
         if "messages" in simulation.features:
             draws += [(partial(self._enqueue, _RECEIVER_TASK), 4), (self._send, 12)]
             draws += [(self._send_or_start, 8), (self._send_again, 3)]
+        else:
+            draws.append((lambda: None, 27))  # More parents would make the seed slow.
         if "children" in simulation.features:
             draws.append((partial(self._enqueue, PARENT_TASK), 5))
         self._draws = [draw for draw, _ in draws]

@@ -1,11 +1,13 @@
 """A merge loses no message, whatever has become of its job on the other side of a partition."""
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
 from zhero.codec.values import encode
+from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.events import MessagesUnread
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.mail import Letter, LetterKind
@@ -33,7 +35,7 @@ def split(is_owner_first: bool) -> tuple[Cluster, Peer, Peer]:
 
 def heal(cluster: Cluster) -> None:
     cluster.heal()
-    cluster.until(lambda: all(len(peer.member_names) == 2 for peer in cluster.peers.values()), 50_000)
+    cluster.until(lambda: all(len(peer.member_names) == len(cluster.peers) for peer in cluster.peers.values()), 50_000)
     cluster.run(3_000)
 
 
@@ -89,3 +91,30 @@ def test_message_survives_a_job_that_yields_its_id_in_a_merge(is_owner_first: bo
     accept(second, START)
     heal(cluster)
     assert [letter.id for letter in cart_letters(cluster)] == [1]
+
+
+@both_directions
+@pytest.mark.parametrize("is_primary_first", [True, False])
+@pytest.mark.parametrize("transfers_twice", [True, False])
+def test_message_is_reported_if_its_job_was_transferred_and_finished_elsewhere(
+    is_owner_first: bool, is_primary_first: bool, transfers_twice: bool
+) -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=None, slots=0)
+    first, second = sorted(cluster.peers.values(), key=lambda peer: peer.is_owner != is_owner_first)
+    (job,) = (first if is_primary_first else second).put("t")
+    accept(first, SendMail(job, [message(1)]))
+    cluster.cut("a", "b")
+    cluster.run(30_000)
+    accept(second, SendMail(job, [message(2)]))
+    limited = replace(T, version=1, limits=(LimitSpec("t()", running=1),))
+    first.define(limited)
+    cluster.run(1_000)
+    if transfers_twice:
+        second.define(limited)
+    first.do(partial(first.engine.executor.set_capacity, 1))
+    cluster.run(1_000)
+    succeed(first)
+    heal(cluster)
+    shards = [log.shard for peer in (first, second) for log in peer.engine.status.shards]
+    kept = [letter.id for shard in shards for failed in shard.dead.values() for letter in failed.mailbox]
+    assert sorted(kept) == [1, 2]
