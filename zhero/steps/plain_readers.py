@@ -61,6 +61,7 @@ class PlainReader:
             saved = await self._accept(call, message, encode, is_rejected=rejection_count > message.number)
             entry = call.entry(EntryOutcome.RETURNED, saved.data, until_ms=state.now_ms())
             entry = entry._replace(corrections=saved.corrections, letter=message.id.to_bytes(16))
+        state.require_open()
         call.saved.append(entry)
         await state.save(entry)
 

@@ -147,5 +147,6 @@ class QueueReader:
     async def _save(self, call: Call, entry: RecordEntry) -> None:
         if self._state.deferred:  # A cancelled call may have given this message back.
             await self._state.save_deferred()
+        self._state.require_open()
         call.saved.append(entry)
         await self._state.save(entry)

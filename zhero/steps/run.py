@@ -3,8 +3,8 @@
 import asyncio
 import threading
 import time
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, NamedTuple, cast
 
 from ..codec.step_record import (
@@ -128,12 +128,14 @@ class Run:
         self._timers = OvertakingTimers(self.state, self._pauses, self._order, entries)
         self._divergence = Divergence(self.replay)
         self._settled_claim_count = 0
+        self._receiving: dict[CallId, Call] = {}
 
     @asynccontextmanager
     async def call(self, request: Request) -> AsyncGenerator[Call]:
         """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
         call = await self._identify(request)
-        with self._pauses.during(call.id, digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch):
+        branch = digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch
+        with self._pauses.during(call.id, branch), self._keeping_message(call):
             call = await self._await_turn(call)
             if request.kind is not CallKind.STEP and call.saved and call.saved[-1].outcome is EntryOutcome.RAISED:
                 raise load_error(request.name, call.saved[-1].data)
@@ -154,6 +156,21 @@ class Run:
             finally:
                 self._timers.end(call.id)
             await self.timeouts.replay_expiry(call.id)
+
+    @contextmanager
+    def _keeping_message(self, call: Call) -> Generator[None]:
+        """Let `finish` give the message of a `receive` back, unless the call returns before the function."""
+        if call.id.kind not in (CallKind.MESSAGE, CallKind.QUEUED):
+            yield
+            return
+        self._receiving[call.id] = call
+        try:
+            yield
+            if self.state.scope.main is None:
+                self.state.require_open()
+        finally:
+            if self.state.scope.main is not None:
+                del self._receiving[call.id]
 
     async def _deliver(self, call: Call) -> None:
         """Return when a new outcome may reach the code."""
@@ -306,7 +323,10 @@ class Run:
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
         if not isinstance(error, Snooze):
             after_error += self.state.unsaved_failures()
-        outcome = await self.state.finish(after_error, is_over=error is None or isinstance(error, Continuing))
+        if is_over := error is None or isinstance(error, Continuing):
+            for call in self._receiving.copy().values():
+                self.state.defer(call.entry(EntryOutcome.CANCELLED))
+        outcome = await self.state.finish(after_error, is_over=is_over)
         if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
             await self.state.save_if_space(layout)
         is_restart = self.state.settings.replays or self.state.running.must_yield

@@ -120,6 +120,26 @@ async def test_plain_message_is_refused_by_the_job_that_has_it_and_starts_the_ne
     assert got == [1, 3]
 
 
+@pytest.mark.parametrize("cancels", [True, False])
+async def test_receive_that_loses_a_race_gives_its_message_back(cancels):
+    other = zhero.Message("other", str, queued=True)
+
+    async def run():
+        tasks = [asyncio.create_task(message.receive()) for message in (added, other)]
+        done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in pending if cancels else ():
+            task.cancel()
+        return [task.result() for task in done]
+
+    async with TestNode([job_task(run)]) as node:
+        job = await node.enqueue("job", run_in=60)
+        await added.send(job.id, "a")
+        await other.send(job.id, "b")
+        await node.advance(120)
+        unread = [view.params["message"] for view in (await node.failed_jobs()).values()]
+        assert sorted([*await job.result(10), *unread]) == ["a", "b"]
+
+
 async def test_job_that_ignores_its_first_message_does_not_start_for_ever():
     async with TestNode([cart]) as node:
         await add("a", size=0)

@@ -58,6 +58,7 @@ def _keep(log: ShardLog, parcel: Parcel, codec: Codec, now_ms: int) -> None:
         mailbox = Mailbox([replace(letter, start=None)])
         log.append(Put(parcel.header(), [(job, params)], now_ms, NEVER_MS, mailbox=mailbox))
     if (record := log.shard.jobs.record(job)) is not None:
-        text = f"job {job_id} has ended without reading the message {letter.name}: handle it, or send it with `start`"
+        advice = "handle it" if letter.start else "handle it, or send it with `start`"
+        text = f"job {job_id} has ended without reading the message {letter.name}: {advice}"
         log.append(Adopted([job], [record.attempt + 1], log.primary))
         append_final(log, MarkedFailed(job, Outcome(Status.FAILED, failure=Failure(MESSAGE_UNREAD, text)), now_ms))
