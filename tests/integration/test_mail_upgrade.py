@@ -134,7 +134,9 @@ def test_cluster_is_upgraded_node_by_node(deployment, ending, sender):
 
 def test_client_of_the_previous_release_sends_to_a_new_cluster(deployment):
     new, client = deployment.start(CURRENT, "node"), deployment.start(PREVIOUS, "client")
-    client("[await start(reader, 'job', 2), await send('job', 1, 2, 3), await go.send('job', 'on', hub=hub)]")
+    client("[await start(reader, 'job', 2), await send('job', 1)]")
+    client("[await items.send('job', 2, key='once', hub=hub) for _ in range(2)]")
+    client("[await send('job', 3), await go.send('job', 'on', hub=hub)]")
     assert new("hub.result('job', timeout=30)") == [1, "on", 2, 3]
 
 

@@ -376,7 +376,7 @@ async def test_retry_keeps_the_steps_and_run_again_starts_afresh() -> None:
         assert (str((await again.view()).reason), calls) == ("waiting for approval", 2 * [1, -1, -1])
 
 
-def test_message_jobs_stay_hidden_after_a_handoff(node: zhero.Node, tmp_path: Path) -> None:
+def test_messages_stay_with_their_job_after_a_handoff(node: zhero.Node, tmp_path: Path) -> None:
     job = suspended(node, archive, {"size": 1, "parts": 1})
     for key in range(3):
         note.send_sync(job.id, "text", key=key, hub=node)
@@ -384,8 +384,8 @@ def test_message_jobs_stay_hidden_after_a_handoff(node: zhero.Node, tmp_path: Pa
     try:
         until_sync(lambda: len(node.status_sync().members) == 2)
         node.stop()
-        until_sync(lambda: len(successor.all_jobs_sync(MESSAGE_TASK)) == 3)
         until_sync(lambda: sum(successor.status_sync().queues.values()) == 1)
+        assert not any(note.send_sync(job.id, "again", key=key, hub=successor) for key in range(3))
         assert [*successor.all_jobs_sync()] == [job.id]
     finally:
         successor.stop()
