@@ -85,10 +85,12 @@ sim.trace
 sim.model sim.environment
 sim.scenario
 sim.features
-sim.workload
+sim.workload sim.processes.steps
+sim.mail
 sim.processes
 sim.checkers
 sim.faults
+sim.mail.callers
 sim.simulation
 sim.profiles
 sim.failed sim.runner
