@@ -8,7 +8,7 @@ from ..schema.effects import Caller
 from ..schema.ids import JobId
 from ..schema.mail import LetterKind, link
 from ..schema.records import Chunk, StoredResult
-from ..schema.requests import Accepted, ChildAction, TendChildren
+from ..schema.requests import Accepted, ChildAction, Refusal, Refused, TendChildren
 from ..schema.values import Outcome, Status
 from .job_calls import JobCalls
 from .mail_calls import MailCalls
@@ -48,8 +48,12 @@ class ChildCalls:
                 self._jobs.revive(log, child, None, now_ms)
         parcels = filter(None, map(store.find_record, store.mail.parcels))
         on_their_way = {letter.job for parcel in parcels for letter in parcel.mailbox if letter.outcome is not None}
-        ended = [child for child, _ in call.children if not (store.is_live(child) or child in on_their_way)]
-        self._replies.send_when_replicated(log, caller, Accepted(ended))
+        ended = [child for child, _ in call.children if not store.is_live(child)]
+        # The parent may already have that outcome. It would drop it as the repaired one, and wait for another for ever.
+        if call.action is ChildAction.RETRY and not on_their_way.isdisjoint(ended):
+            self._replies.send(caller, Refused(Refusal.NOT_ACCEPTED, "the child's outcome is still being delivered"))
+        else:
+            self._replies.send_when_replicated(log, caller, Accepted([it for it in ended if it not in on_their_way]))
 
     def _cancel(self, log: ShardLog, child: JobId, now_ms: int) -> None:
         if log.shard.jobs.is_live(child):

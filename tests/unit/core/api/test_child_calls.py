@@ -1,0 +1,21 @@
+"""The owner's answers to a parent about its children."""
+
+from tests.support.engine_cluster import form_cluster, owner_of
+from zhero.core.schema.ids import child_key, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Accepted, CancelJob, ChildAction, Enqueue, ReadMail, Refusal, TendChildren
+
+
+def test_retry_promises_no_outcome_that_the_parent_already_has() -> None:
+    cluster = form_cluster("a", "b", "c", slots=0)
+    owner, primary = owner_of(cluster), cluster.peers["c"]
+    (parent,), child = primary.put("t"), keyed_id("t", key := child_key("parent", bytes(8)))
+    primary.ask_and_wait(Enqueue("t", [(child, NO_PARAMS)], keyed=True, key=key, parent=parent))
+    cluster.cut(primary.name, owner.name, both=False)  # The owner does not learn of the delivery.
+    owner.ask(CancelJob(child))
+    assert [letter.job for letter in primary.ask_and_wait(ReadMail(parent, waits=True)).letters] == [child]
+
+    retry = TendChildren(ChildAction.RETRY, [(child, parent)])
+    assert owner.ask_and_wait(retry).reason is Refusal.NOT_ACCEPTED
+    cluster.heal()
+    cluster.until(lambda: owner.ask_and_wait(retry) == Accepted([child]))
