@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ..jobs.lineage import log_id_of
+from ..limits import MIB
 from ..replication.log import ShardLog
 from ..rules.child_outcomes import outcome_for_parent
 from ..schema.continuations import CONTINUATION_HEADER
-from ..schema.entries import Done, Entry, FailedJobRemoved, MarkedFailed, Put, Replaced
+from ..schema.entries import Delivered, Done, Entry, FailedJobRemoved, MarkedFailed, Put, Replaced
 from ..schema.ids import JobId, keyed_id
 from ..schema.mail import MESSAGE_KINDS, Letter, LetterKind, Mailbox
 from ..schema.parcels import Errand, Parcel
@@ -22,6 +23,8 @@ from ..schema.workflows import NEVER_MS
 
 UNKEYED_MEMORY_MS = 600_000
 """How long a job that has started afresh recognizes the repeated call of a queued message without a key."""
+KEPT_VALUES_MAX_BYTES = MIB
+"""How much of the messages that it has read a job keeps during a possible partition."""
 _ABOUT_CHILDREN = (LetterKind.CHILD, LetterKind.OUTCOME, LetterKind.DOUBT)
 
 
@@ -52,7 +55,8 @@ def pack_leftovers(
     Args:
         among: In a merge, the letters that the shard which has finished the job has never had.
     """
-    letters = [*[it for it in record.mailbox if it.kind in MESSAGE_KINDS], *record.mailbox.open_links()]
+    mailbox = record.mailbox if among is None else map(Letter.as_unread, record.mailbox)
+    letters = [*[it for it in mailbox if it.kind in MESSAGE_KINDS], *record.mailbox.open_links()]
     if among is not None:
         letters = [letter for letter in letters if letter.id in among]
     if not letters or record.header.task == MESSAGE_TASK:
@@ -108,15 +112,27 @@ def pack_cancellation(log: ShardLog, record: JobRecord, links: Iterable[Letter],
     return [pack(log, Parcel(Errand.CANCEL, record.job, listed), now_ms)] if (listed := [*links]) else []
 
 
-def replace_job(log: ShardLog, entry: Replaced, used: Collection[JobId], now_ms: int) -> None:
-    """Make a job start afresh. It loses its children, and the values of the messages in `used`, which it has read."""
+def replace_job(
+    log: ShardLog, entry: Replaced, used: Collection[JobId], now_ms: int, *, may_lose: bool = False
+) -> None:
+    """Make a job start afresh. It loses its children, and the values of the messages in `used`, which it has read.
+
+    Args:
+        may_lose: Whether a merge may discard this copy of the job. The values then stay for the copy that wins.
+    """
     record = log.shard.jobs.ensure_record(entry.job)
-    newest_us = record.mailbox.last_at_us
-    for letter in record.mailbox:
+    newest_us, room_bytes, kept = record.mailbox.last_at_us, KEPT_VALUES_MAX_BYTES * may_lose, list[Letter]()
+    for letter in reversed([*record.mailbox]):
         memory_ms = log.shard.limits.id_ttl_ms + UNKEYED_MEMORY_MS if letter.key else UNKEYED_MEMORY_MS
         is_forgotten = letter.kind is LetterKind.KEY and letter.at_us + 1000 * memory_ms < newest_us
         if is_forgotten or letter.kind in _ABOUT_CHILDREN:
             entry.removed.append(letter.id)
         elif letter.kind in MESSAGE_KINDS and letter.id in used:
             entry.spent.append(letter.id)
+            if (room_bytes := room_bytes - letter.size) >= 0:
+                kept.append(letter.as_spent())
+        elif letter.kind not in MESSAGE_KINDS and letter.has_value and (room_bytes := room_bytes - letter.size) < 0:
+            entry.spent.append(letter.id)
     append_with(log, entry, pack_cancellation(log, record, record.mailbox.open_links(), now_ms))
+    if kept:
+        log.append(Delivered(entry.job, kept[::-1], now_ms))

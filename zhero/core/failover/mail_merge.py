@@ -2,6 +2,7 @@
 
 - A job that both shards have gets the letters of both copies.
 - A copy that has started afresh has removed letters. They stay removed, unless the merge keeps the other's arguments.
+- The messages that only the losing copy has read count as unread, because the kept arguments do not reflect them.
 - If one shard has finished a job, the letters that only the other has accepted go into a parcel, so none is lost.
 
 A shard has had a letter if it includes the log entry that added it (see `jobs/lineage.py`).
@@ -58,7 +59,8 @@ class MailMerge:
         for copy, other, other_logs in sides:
             has_won = copy.params_version == merged.params_version != other.params_version
             kept = [it for it in copy.mailbox if has_won or other.mailbox.get(it.id) or not _has_had(other_logs, it)]
-            candidates += [(has_won, letter) for letter in kept]
+            has_lost = other.params_version == merged.params_version != copy.params_version
+            candidates += [(has_won, letter.as_unread() if has_lost else letter) for letter in kept]
         # Of two letters with one id, the replacement of a rejected message wins, and otherwise the earlier one.
         candidates.sort(key=lambda item: (item[0], item[1].number, -item[1].at_us, item[1].log_id))
         return {letter.id: letter for _, letter in candidates}

@@ -625,6 +625,10 @@ class MemberList:
         departed = self.departed.get(incarnation)
         return departed is not None and (departed.is_confirmed or departed.state is MemberState.LEFT)
 
+    def may_be_partitioned(self) -> bool:
+        """Return whether a former member may have gone on with its own copies of jobs."""
+        return not all(map(self.has_stopped_for_certain, self.departed))
+
     def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         """Move a member that has died or left from the live members to `departed`.
 

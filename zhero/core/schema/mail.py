@@ -7,6 +7,7 @@ not show which letters the job has read. Only the job's step record does, so the
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from dataclasses import replace
 from enum import Enum
 from functools import lru_cache, reduce
 from itertools import batched, islice
@@ -31,7 +32,7 @@ class LetterKind(Enum):
     PLAIN = "plain"
     QUEUED = "queued"
     SPENT = "spent"
-    """A plain message that the job has read before it started afresh. It has lost its value."""
+    """A plain message that the job has read before it started afresh. It keeps its value only for a merge."""
     KEY = "key"
     """What remains of such a queued message for some time, so that a repeated `send` adds nothing."""
     CHILD = "child"
@@ -44,6 +45,8 @@ class LetterKind(Enum):
     __hash__ = object.__hash__
 
 
+_SPENT_KINDS = {LetterKind.PLAIN: LetterKind.SPENT, LetterKind.QUEUED: LetterKind.KEY}
+_UNREAD_KINDS = {spent: unread for unread, spent in _SPENT_KINDS.items()}
 MESSAGE_KINDS = (LetterKind.PLAIN, LetterKind.QUEUED)
 READABLE_KINDS = frozenset((*MESSAGE_KINDS, LetterKind.SPENT, LetterKind.OUTCOME, LetterKind.DOUBT))
 """The kinds of letters that a run gets."""
@@ -114,6 +117,17 @@ class Letter:
         if self.start is not None:
             size += LETTER_BYTES + len(self.start.params) + self.start.header.carried_bytes
         return size if self.outcome is None else size + self.outcome.size
+
+    @property
+    def has_value(self) -> bool:
+        return bool(self.value) or self.text is not None
+
+    def as_spent(self) -> Letter:
+        return replace(self, kind=_SPENT_KINDS.get(self.kind, self.kind))
+
+    def as_unread(self) -> Letter:
+        """Undo `as_spent`, unless the letter has lost its value."""
+        return replace(self, kind=_UNREAD_KINDS.get(self.kind, self.kind)) if self.has_value else self
 
     @property
     def receipt(self) -> JobId:

@@ -6,14 +6,16 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
-from zhero.codec.values import encode
+from zhero.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_append, pack_entry
+from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.continuations import FreshStart
 from zhero.core.schema.events import MessagesUnread
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.mail import Letter, LetterKind
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, SendMail
-from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, SaveCheckpoint, SendMail
+from zhero.core.schema.values import STEP_RECORD_PREFIX, SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status
 
 CART = keyed_id("t", "cart")
 START = Enqueue("t", [(CART, NO_PARAMS)], keyed=True, key="cart")
@@ -118,3 +120,41 @@ def test_message_is_reported_if_its_job_was_transferred_and_finished_elsewhere(
     shards = [log.shard for peer in (first, second) for log in peer.engine.status.shards]
     kept = [letter.id for shard in shards for failed in shard.dead.values() for letter in failed.mailbox]
     assert sorted(kept) == [1, 2]
+
+
+def read_and_continue(peer: Peer, number: int) -> None:
+    """Let the latest run of a peer take a message, and start afresh with its number as the arguments."""
+    run, letter, call = peer.runs[-1], message(number), CallId(CallKind.QUEUED, "item", b"", b"", 0)
+    accept(peer, SendMail(run.job, [letter]))
+    entry = RecordEntry(call, EntryOutcome.RETURNED, data=letter.value, letter=letter.id.to_bytes(16))
+    state, offset = pack_append(STEP_RECORD_PREFIX, [pack_entry(entry)])
+    assert peer.ask_and_wait(SaveCheckpoint(run.job, state, offset, run.attempt)) == ActionResult(True)
+    request = FreshStart(str(run.attempt), "", encode({"read": number}, "params"))
+    outcome = Outcome(Status.FAILED, request.pack(), Failure("Continue", ""))
+    report = RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome)
+    peer.do(partial(peer.engine.executor.handle_finished, [report]))
+    peer.cluster.run(100)
+
+
+@both_directions
+def test_job_gets_the_message_that_only_its_discarded_copy_has_read(is_owner_first: bool) -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=None, slots=0)
+    peers = sorted(cluster.peers.values(), key=lambda peer: peer.is_owner != is_owner_first)
+    accept(peers[0], START)
+    cluster.cut("a", "b")
+    cluster.run(30_000)
+    for number, peer in enumerate(peers, 1):
+        peer.do(partial(peer.engine.executor.set_capacity, 1))
+        cluster.run(1_000)
+        read_and_continue(peer, number)
+    heal(cluster)
+    params = owner_of(cluster).engine.status.shards.delayed.shard.jobs.peek_record(CART).params
+    (unread,) = [letter for letter in cart_letters(cluster) if letter.kind is LetterKind.QUEUED]
+    assert unread.value == message(3 - decode(params)["read"]).value
+
+
+def test_read_message_loses_its_value_while_no_member_is_missing() -> None:
+    cluster = form_cluster("a", run_duration_ms=None)
+    accept(peer := cluster.peers["a"], START)
+    read_and_continue(peer, 1)
+    assert [(letter.kind, letter.value) for letter in cart_letters(cluster)] == [(LetterKind.KEY, b"")]

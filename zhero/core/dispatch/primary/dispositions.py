@@ -225,7 +225,7 @@ class Dispositions:
         self._announce_postponed(log, record, outcome, delay_ms, uses_retry=uses_retry)
         log.append(entry)
         if fresh_start is not None:
-            start_afresh(log, record, fresh_start, self._codec, now_ms)
+            start_afresh(log, record, fresh_start, self._codec, self._member_list, now_ms)
         elif is_woken_by(record, record.mailbox):  # The letter has arrived while the run was ending.
             log.append(Delivered(record.job, [], now_ms))
             log.shard.jobs.mark_due_again(record.job, now_ms)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 from ...codec import Codec
 from ...limits import CONTINUE_MAX_BYTES
+from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
 from ...rules.definitions import parse_definition
 from ...rules.validation import is_valid_header
@@ -14,12 +15,15 @@ from ...schema.values import Header
 from ..remains import replace_job
 
 
-def start_afresh(log: ShardLog, record: JobRecord, request: FreshStart, codec: Codec, now_ms: int) -> None:
+def start_afresh(
+    log: ShardLog, record: JobRecord, request: FreshStart, codec: Codec, members: MemberList, now_ms: int
+) -> None:
     """Queue a delayed job with the arguments that its last run has asked for. An invalid request changes nothing."""
     header = _next_header(record.header, request)
     if record.header.step is None and len(request.params) <= CONTINUE_MAX_BYTES and is_valid_header(header):
         used = codec.mail.use_of(record).used if record.mailbox.size else ()
-        replace_job(log, Replaced(record.job, request.params, header=header), used, now_ms)
+        may_lose = bool(record.mailbox.size) and members.may_be_partitioned()
+        replace_job(log, Replaced(record.job, request.params, header=header), used, now_ms, may_lose=may_lose)
         log.shard.jobs.mark_due_again(record.job, now_ms)
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from ...schema.entries import Delivered, Replaced
-from ...schema.mail import Letter, LetterKind, Mailbox, has_awaited_letter
+from ...schema.mail import Letter, Mailbox, has_awaited_letter
 from ...schema.records import JobRecord
 from ...schema.values import JOB_WAITING, JobState
 from ..crashes import is_suspect
@@ -48,8 +48,7 @@ def clear_mailbox(shard: ShardParts, record: JobRecord, entry: Replaced) -> None
 
 
 def _spent(letter: Letter) -> Letter:
-    kind = LetterKind.KEY if letter.kind is LetterKind.QUEUED else LetterKind.SPENT
-    return replace(letter, kind=kind, value=b"", text=None, start=None)
+    return replace(letter.as_spent(), value=b"", text=None, start=None)
 
 
 def _set_mailbox(shard: ShardParts, record: JobRecord, mailbox: Mailbox) -> None:
