@@ -140,6 +140,20 @@ async def test_receive_that_loses_a_race_gives_its_message_back(cancels):
         assert sorted([*await job.result(10), *unread]) == ["a", "b"]
 
 
+async def test_imported_messages_keep_their_keys(tmp_path):
+    async with TestNode([cart]) as node:
+        await node.pause(cart)
+        for key in "ab":
+            await add(key, key=key, size=1)
+        await node.export_jobs(tmp_path / "jobs.jsonl")
+    async with TestNode([cart]) as node:
+        await node.import_jobs(tmp_path / "jobs.jsonl")
+        await node.resume(cart)
+        await node.advance(3_600)
+        assert [await add(key, key=key, size=1) for key in "ab"] == [[False], [False]]
+    assert orders == [(7, "a"), (7, "b")]
+
+
 async def test_job_that_ignores_its_first_message_does_not_start_for_ever():
     async with TestNode([cart]) as node:
         await add("a", size=0)

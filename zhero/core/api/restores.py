@@ -26,7 +26,7 @@ from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.validation import is_valid_restore_part
 from ..schema.effects import Caller
-from ..schema.entries import Imported, Put
+from ..schema.entries import Delivered, Imported, Put
 from ..schema.events import JobMerged
 from ..schema.exports import CommitRestore, FindRestore, RestorePart, RestoreState, StageRestore
 from ..schema.ids import JobId, keyed_id
@@ -197,6 +197,9 @@ class Restores:
         new.keyed, new.known_logs = live, [origin]
         new.origins = [(job, *origin) for job in ids if job not in known]
         log.append(Imported(log.id, new))
+        for record in (*new.records, *new.dead):  # An export has no receipts, and this entry restores them.
+            if letters := [letter for letter in record.mailbox if letter.start is not None]:
+                log.append(Delivered(record.job, letters, now_ms))
         append_successors(log, list(successors.items()), now_ms)
         drop_duplicate_occurrences(log, chunk.schedules)
         if self._effects.listening:

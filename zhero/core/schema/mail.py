@@ -133,8 +133,13 @@ class Letter:
     def receipt(self) -> JobId:
         """The id by which a shard remembers a letter with `start` after its job has ended."""
         assert self.start is not None
-        identity = self.id if self.key else self.id ^ self.sender  # Plain messages without a key all have one id.
-        return keyed_id(f"receipt {self.start.hops}", f"{self.start.first_job} {identity}")
+        return self.receipt_after(self.start.hops)
+
+    def receipt_after(self, hops: int) -> JobId:
+        assert self.start is not None
+        # A key stands for all calls that have it. Once it is forgotten, another call with it is a new message.
+        identity = self.id if self.key and not hops else self.id ^ self.sender
+        return keyed_id(f"receipt {hops}", f"{self.start.first_job} {identity}")
 
 
 @lru_cache(maxsize=1_000)

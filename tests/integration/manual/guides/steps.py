@@ -48,11 +48,10 @@ async def main() -> None:
         await node.advance()
         assert await job.result() == ["A", "B"]
 
-        job = await cart.enqueue()
         for item, request in (("tea", "a"), ("tea", "a"), ("milk", "b")):
-            await add_item(job.id, item, request)
+            await add_item(7, "cart-1", item, request)
         await node.advance("2h")
-        assert await job.result() == ["tea", "milk"]
+        assert await node.result("cart-1") == ["tea", "milk"]
 
         await subscription.enqueue(7)
         await node.advance("70d")

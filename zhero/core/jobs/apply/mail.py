@@ -38,7 +38,8 @@ def add_receipts(shard: ShardParts, letters: Iterable[Letter], at_ms: int) -> No
     """Remember the letters that can start a job. A repeated call must not start another one after their job's end."""
     for letter in letters:
         if letter.start is not None:
-            shard.results.add_keyed_id(letter.receipt, at_ms)
+            for receipt in dict.fromkeys((letter.receipt_after(0), letter.receipt)):
+                shard.results.add_keyed_id(receipt, at_ms)
 
 
 def clear_mailbox(shard: ShardParts, record: JobRecord, entry: Replaced) -> None:
