@@ -138,6 +138,17 @@ def test_send_waits_for_a_job_in_the_outbox(outbox, transaction, checks, can_rea
         assert node.result_sync(job_id, timeout=30) == [7, False]
 
 
+def test_send_waits_for_a_job_in_the_outbox_whose_id_a_cancelled_job_had(outbox, transaction, checks):
+    with running(collect, outbox.task) as node, concurrent.futures.ThreadPoolExecutor() as pool:
+        assert collect.options(id="chat", run_in=60).enqueue_sync().cancel_sync()
+        with transaction() as session:
+            outbox.enqueue(session, collect.options(id="chat"))
+        sent = pool.submit(chat.send_sync, "chat", 0, hub=node)
+        until_sync(lambda: checks or sent.done())
+        make_rows_due(transaction)
+        assert sent.result(30)
+
+
 @zhero.task
 async def greet() -> None:
     zhero.emit("hello")

@@ -39,8 +39,9 @@ async def await_relay[T](
         return await find(channel, job_id)
     except JobNotFound:
         outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
-        if not outboxes or await _has_finished(channel, job_id):
+        if not outboxes:
             raise
+    has_finished = await _has_finished(channel, job_id)  # A row can still have a new job with its custom id.
     until_s, pause_s = time.monotonic() + wait_s, _POLL_MIN_S
     while True:
         # The tables are read first, because a row is removed only after the cluster has accepted its job.
@@ -52,7 +53,7 @@ async def await_relay[T](
             is_late = time.monotonic() >= until_s
             if is_waiting and is_late:
                 raise NotReached(f"job {job_id!r} is still in the outbox: `zhero status` shows why") from None
-            if is_late or is_waiting is False:
+            if is_late or is_waiting is False or (has_finished and not is_waiting):
                 raise
         await sleep(pause_s)
         pause_s = min(2 * pause_s, _POLL_MAX_S)
