@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from ...codec.values import decode
 from ...core.schema.continuations import continuation_of
 from ...core.schema.entries import CancelRequested, Done, Entry, FailedJobRemoved, Imported, Replaced
-from ...core.schema.ids import JobId
+from ...core.schema.ids import JobId, is_child_key
 from ...core.schema.records import JobRecord
 from ...core.schema.requests import ChildAction, Enqueue, TendChildren
 from ...core.schema.stored_as_jobs import MESSAGE_TASK
@@ -63,7 +63,7 @@ class ChildChecker:
             InvariantViolation: A child is cancelled without a cause.
         """
         for _, call in step.calls:
-            if isinstance(call, Enqueue) and call.parent and call.keyed:  # A damaged frame can name a parent too.
+            if isinstance(call, Enqueue) and call.parent and is_child_key(call.key):  # A damaged frame can name one.
                 ((job, params),) = call.jobs
                 self._children.setdefault(job, _Child(call.parent, decode(params)["generation"], step.at_us))
                 self._generations.setdefault(call.parent, 0)
