@@ -61,7 +61,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.mail_merge", "if added or removed:", "if False:", "mail"
     ),
     "mail: a job that starts afresh keeps the messages that it has read": LineMutation(
-        "P2", "dispatch.remains", "entry.spent.append(letter.id)", "pass", "mail"
+        "P2", "dispatch.remains", "MESSAGE_KINDS and letter.id in used:", "MESSAGE_KINDS and False:", "mail"
     ),
     "mail: a cancelled child sends no outcome": LineMutation(
         "P6",
