@@ -122,7 +122,8 @@ class TestNode(Node):
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
         self.inline_timeout = 10
-        self._adopted: list[Node] = []
+        self._adopted_nodes: list[Node] = []
+        self._adopted = self._adopted_nodes
         self._has_project = False
         super().__init__(
             tasks,
@@ -176,12 +177,12 @@ class TestNode(Node):
     @property
     def describe_framework(self) -> Describer | None:
         """The function that describes the web framework of the latest adopted node to child processes."""
-        return next(filter(None, map(describer_of, reversed(self._adopted))), None)
+        return next(filter(None, map(describer_of, reversed(self._adopted_nodes))), None)
 
     def _adopt(self, other: Node) -> None:
         """Add the tasks and middleware of another node to this one, unless that has been done."""
-        if other not in self._adopted:
-            self._adopted.append(other)
+        if other not in self._adopted_nodes:
+            self._adopted_nodes.append(other)
             # An application factory gives the same middleware to each node that it creates.
             added = [item for item in other._middleware if item not in self._middleware]
             self._middleware = (*self._middleware, *added)

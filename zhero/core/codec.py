@@ -79,7 +79,15 @@ class MailCodec(NamedTuple):
     convert: Callable[[list[JobRecord], int], Iterable[tuple[JobId, Parcel]]]
 
 
-_NO_MAIL_CODEC = MailCodec(lambda record: MailUse((), {}), lambda records, offset_ms: ())
+def _no_use(record: JobRecord) -> MailUse:
+    return MailUse((), {})
+
+
+def _no_parcels(records: list[JobRecord], offset_ms: int) -> Iterable[tuple[JobId, Parcel]]:
+    return ()
+
+
+_NO_MAIL_CODEC = MailCodec(_no_use, _no_parcels)
 
 
 @dataclass(frozen=True, slots=True)

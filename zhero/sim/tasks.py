@@ -64,8 +64,8 @@ class SimTask:
             The duration in milliseconds, and the report that the executor sends when the attempt ends.
         """
         duration_ms = rng.randint(*self.run_ms)
-        (end,) = rng.choices([end for end, _ in self.ends], [share for _, share in self.ends])
-        return duration_ms, self.report(end, run, rng)
+        (chosen,) = rng.choices(self.ends, [share for _, share in self.ends])
+        return duration_ms, self.report(chosen[0], run, rng)
 
     def report(self, end: RunEnd, run: Run, rng: Random) -> RunReport:
         """Return the report of a run that ends in this way."""

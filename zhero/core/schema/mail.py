@@ -11,7 +11,7 @@ from dataclasses import replace
 from enum import Enum
 from functools import lru_cache, reduce
 from itertools import batched, islice
-from operator import attrgetter, xor
+from operator import attrgetter
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
@@ -162,7 +162,7 @@ def link(kind: LetterKind, job: JobId) -> Letter:
 
 
 def digest_of(letters: Iterable[Letter]) -> int:
-    return reduce(xor, [letter.mark for letter in letters], 0)
+    return reduce(int.__xor__, [letter.mark for letter in letters], 0)
 
 
 class Mailbox:
@@ -240,7 +240,8 @@ class MailUse(NamedTuple):
 
 def pack_awaited(digests: dict[int, int]) -> bytes:
     """Describe what a suspended run waits for, given the digest of the letters that it has seen at each address."""
-    return AWAITED_PREFIX + b"".join([it.to_bytes(_MARK_BYTES) for it in (reduce(xor, digests.values(), 0), *digests)])
+    seen = reduce(int.__xor__, digests.values(), 0)
+    return AWAITED_PREFIX + b"".join([it.to_bytes(_MARK_BYTES) for it in (seen, *digests)])
 
 
 def has_awaited_letter(awaited: bytes, mailbox: Mailbox, new: Iterable[Letter]) -> bool:
