@@ -141,7 +141,10 @@ class Calls:
         self._routing.route(caller, call, now_ms, to_owner=True)
 
     def _route_mail(self, caller: Caller, call: SendMail | ReadMail | TendChildren, now_ms: int) -> None:
-        if (refused := self._handlers.mail.refusal_before_upgrade()) is not None:  # That member could not decode it.
+        refused = self._handlers.mail.refusal_before_upgrade()  # That member could not decode the call.
+        if refused is None and type(caller) is tuple and isinstance(call, SendMail):
+            refused = self._handlers.mail.check_client(call)
+        if refused is not None:
             self._replies.send(caller, refused)
         else:
             self._routing.route(caller, call, now_ms, to_owner=is_for_owner(call))

@@ -60,6 +60,10 @@ class MailCalls:
         problem = self._member_list.lacking(Feature.MAILBOXES)
         return Refused(Refusal.NOT_UPGRADED, problem) if problem else None
 
+    def check_client(self, call: SendMail) -> Refused | None:
+        """Refuse a client's messages whenever this node would refuse its jobs."""
+        return self._admission.check_client([(letter.id, letter.value) for letter in call.letters])
+
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, caller: Caller, call: SendMail, now_ms: int) -> None:
