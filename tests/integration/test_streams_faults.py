@@ -166,9 +166,8 @@ def test_output_is_read_across_a_rolling_upgrade(tmp_path):
         new.wait_until("values == ['start', 'a'] and await state('job') == 'delayed'")
         assert old("[step.name for step in (await hub.job('job')).steps][0]") == "say"
         old("go.send('job', 7, hub=hub)")
-        assert old("hub.result('job')") == 7
         assert [reason for reason in old("(await hub.stats()).dropped") if "handshake" not in reason] == []
-        old.stop()
+        old.stop()  # The job gets its message only then.
         assert new("reading") is None
         assert new("values") == ["start", "a"]
         assert deployment.start(PREVIOUS, "client")("hub.result('job')") == 7
