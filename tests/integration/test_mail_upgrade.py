@@ -7,7 +7,7 @@ from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
 pytestmark = pytest.mark.slow
 
 APPLICATION = """
-import asyncio, sys
+import asyncio, sys, time
 from pathlib import Path
 import zhero
 
@@ -52,6 +52,11 @@ async def is_suspended(*jobs):
 async def is_settled(count):
     status = await hub.status()
     return [len(member.tasks) > 1 for member in status.members] == [True] * count and not status.degraded
+
+if NAME == "node" and not zhero.__version__.startswith("0.5"):  # The first calls arrive before the conversion.
+    from zhero.core.api.courier import Courier
+    may_work, start_at = Courier._may_work, time.monotonic() + 1
+    Courier._may_work = lambda self: may_work(self) and time.monotonic() > start_at
 
 if NAME == "client":
     hub = zhero.Client("mail")

@@ -185,6 +185,8 @@ class Courier:
         items, is_gone = self._routes[route], isinstance(answer, Refused) and answer.reason in _FINAL_REFUSALS
         if not (is_gone or isinstance(answer, Accepted)):
             self._failed[route], self._retry_at_ms = None, self._retry_at_ms or now_ms + RETRY_MS
+            for item in items:  # A job that is out of reach must not hold up the messages of all others.
+                item.log.shard.jobs.mail.unconverted.discard(item.row)
             return
         finished: dict[ShardLog, list[JobId]] = {}
         for log, row, parcel, _, is_last in [items.popleft() for _ in range(len(items) if is_gone else sent_count)]:

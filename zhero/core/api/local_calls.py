@@ -173,6 +173,11 @@ class LocalCalls:
         # The owner may already have started a job that is being transferred, so only the owner can change it.
         if isinstance(call, CancelJob | WakeJob | SendMail) and log.shard.jobs.is_transferring(job):
             return True
+        # A new message must not overtake those that zhero 0.5.0 has stored, or miss their keys.
+        is_new_message = isinstance(call, SendMail) and any(it.name and not it.at_us for it in call.letters)
+        stores = [other.shard.jobs for other in self._shards] if is_new_message else []
+        if any(store.mail.has_unconverted(store.is_live) for store in stores):
+            return True
         # The journal that ends the job's hold may be about to be opened.
         if isinstance(call, CancelJob) and Blocker.RECOVERY in self._readiness and is_decided_elsewhere(log.shard, job):
             return True

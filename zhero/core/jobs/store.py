@@ -432,7 +432,7 @@ class JobStore:
             if self.external_ids is not None:
                 self.external_ids.add_packed(taken)
             if message_prefixes:
-                self.mail.add_parcels([job for job, packed in taken if packed[:4] in message_prefixes])
+                self.mail.add_parcels([job for job, packed in taken if packed[:4] in message_prefixes], is_old=True)
             self.bytes += params_bytes(taken) - PREFIX_BYTES * len(taken)
         return ready, delayed
 

@@ -54,7 +54,7 @@ def _insert(shard: ShardParts, entry: Put) -> None:
     if shard.jobs.external_ids is not None:
         shard.jobs.external_ids.add(entry.jobs)
     if header.task == MESSAGE_TASK:
-        shard.jobs.mail.add_parcels(new)
+        shard.jobs.mail.add_parcels(new, is_old=True)
     shard.jobs.bytes += sum(map(len, new.values()))
     jobs = list(new)
     if entry.keyed:
