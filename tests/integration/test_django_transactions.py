@@ -281,5 +281,6 @@ print(sorted(ran))
 
 @pytest.mark.slow
 def test_celery_message_follows_the_commit(project):  # noqa: F811
+    pytest.importorskip("celery")  # The environments for other releases of Django lack it.
     write(project, SETTINGS["own node"])
     assert run(project, HEADER + CELERY).strip() == str([*range(10), 50])
