@@ -78,13 +78,14 @@ class Client(Hub):
         if timeout_s <= 0:
             raise ConfigError(f"timeout = {timeout!r}: this leaves no time for a reply: pass a positive duration")
         self._own_channel = ClientChannel(self.settings, timeout_s)
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
     def _channel(self) -> ClientChannel:
         return self._own_channel
 
     def _runs_on(self, loop: object) -> bool:
-        return getattr(self, "_loop", None) is loop
+        return self._loop is loop
 
     @property
     def cluster(self) -> str:
@@ -119,6 +120,7 @@ class Client(Hub):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        assert self._loop is not None
         asyncio.run_coroutine_threadsafe(self.__aexit__(kind, error, trace), self._loop).result()
         self._thread.join()
 

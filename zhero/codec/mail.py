@@ -12,7 +12,7 @@ from ..core.limits import DURATION_MAX_MS
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, keyed_id
 from ..core.schema.mail import Letter, LetterKind, MailUse, link, message_id
-from ..core.schema.parcels import Errand, Parcel
+from ..core.schema.parcels import Parcel, ParcelAction
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.records import JobRecord
 from ..core.schema.requests import Enqueue
@@ -111,11 +111,11 @@ def convert(records: list[JobRecord], wall_offset_ms: int) -> Iterator[tuple[Job
         try:
             converted.append((*_convert(record, 1000 * (record.enqueued_at_ms + wall_offset_ms)), record.job))
         except Exception:  # Any client can have stored any bytes.
-            yield record.job, Parcel(Errand.DELIVER, NO_JOB, [])
+            yield record.job, Parcel(ParcelAction.DELIVER, NO_JOB, [])
     last_us: dict[tuple[JobId, str], int] = {}
     for _, job, letter, row in sorted(converted, key=lambda item: (item[0], item[2].at_us)):
         at_us = last_us[job, letter.name] = max(letter.at_us, last_us.get((job, letter.name), 0) + 1)
-        yield row, Parcel(Errand.DELIVER, job, [replace(letter, at_us=at_us)])
+        yield row, Parcel(ParcelAction.DELIVER, job, [replace(letter, at_us=at_us)])
 
 
 def _convert(record: JobRecord, at_us: int) -> tuple[tuple[bool, int], JobId, Letter]:

@@ -1,4 +1,4 @@
-"""The *courier*, which carries out the errands of the parcels in this node's shards (see `schema/parcels.py`).
+"""The *courier*, which carries out the actions of the parcels in this node's shards (see `schema/parcels.py`).
 
 It makes the calls that any process could make, and removes a parcel only when its letters are committed elsewhere.
 Every call is idempotent, so the next primary of a shard simply starts again.
@@ -26,7 +26,7 @@ from ..replication.roles import Role
 from ..schema.entries import Delivered
 from ..schema.ids import JobId
 from ..schema.mail import MESSAGE_KINDS, Letter, LetterKind, link
-from ..schema.parcels import Errand, Parcel, parcel_in
+from ..schema.parcels import Parcel, ParcelAction, parcel_in
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Answer, Call, ChildAction, Refusal, Refused, SendMail, TendChildren
 from ..schema.timestamps import earliest
@@ -51,11 +51,11 @@ class _Item(NamedTuple):
     is_last: bool
 
 
-_Route = tuple[Errand, JobId]
+_Route = tuple[ParcelAction, JobId]
 
 
 class Courier:
-    """Sends the letters of parcels. Those with one errand and one job go in order, in one call at a time.
+    """Sends the letters of parcels. Those with one action and one job go in order, in one call at a time.
 
     Args:
         has_all_jobs: Returns whether no takeover and no import is still adding jobs to the local shards.
@@ -104,7 +104,7 @@ class Courier:
         return earliest(self._retry_at_ms, self._review_at_ms)
 
     def process_pending(self, now_ms: int) -> bool:
-        """Advance all errands. Return whether any entry was appended or any call was answered."""
+        """Advance all actions. Return whether any entry was appended or any call was answered."""
         has_progressed, indexes = bool(self._effects.own_answers), [log.last_index for log in self._shards]
         answers, self._effects.own_answers = self._effects.own_answers, []
         for ref, answer in answers:
@@ -144,9 +144,9 @@ class Courier:
                 records = [*filter(None, map(log.shard.jobs.find_record, filter(log.shard.jobs.is_live, rows)))]
                 leaving: list[tuple[JobId, Parcel]] = []
                 for row, parcel in self._read(records):
-                    if parcel.errand in (Errand.REPORT, Errand.DISCARD) or not parcel.letters:
+                    if parcel.action in (ParcelAction.REPORT, ParcelAction.DISCARD) or not parcel.letters:
                         settle_leftovers(log, row, parcel, self._codec, self._effects, now_ms)
-                    elif parcel.errand is Errand.START:  # Its call goes to this log, ahead of any later message.
+                    elif parcel.action is ParcelAction.START:  # Its call goes to this log, ahead of any later message.
                         self._queue(log, [(row, parcel)])
                     else:
                         leaving.append((row, parcel))
@@ -165,20 +165,20 @@ class Courier:
 
     def _queue(self, log: ShardLog, parcels: list[tuple[JobId, Parcel]]) -> None:
         for row, parcel in parcels:
-            if (route := (parcel.errand, parcel.job)) not in self._routes:
+            if (route := (parcel.action, parcel.job)) not in self._routes:
                 self._routes[route], self._idle[route] = deque(), None
             last = parcel.letters[-1]
             self._routes[route] += [_Item(log, row, parcel, letter, letter is last) for letter in parcel.letters]
 
     def _send_next(self, route: _Route, now_ms: int) -> None:
-        (errand, job), letters, size = route, list[Letter](), 0
+        (action, job), letters, size = route, list[Letter](), 0
         for item in self._routes[route]:
             if size >= CALL_BYTES:
                 break
             letters.append(item.letter)
             size += item.letter.size
         children = [(letter.job, job) for letter in letters]
-        call = TendChildren(ChildAction.CANCEL, children) if errand is Errand.CANCEL else SendMail(job, letters)
+        call = TendChildren(ChildAction.CANCEL, children) if action is ParcelAction.CANCEL else SendMail(job, letters)
         self._ask(call, partial(self._finish_call, route, len(letters)), now_ms)
 
     def _finish_call(self, route: _Route, sent_count: int, answer: Answer, now_ms: int) -> None:
@@ -194,7 +194,7 @@ class Courier:
                 continue
             if not self._is_served(log):
                 log.shard.jobs.mail.add_parcels([row])
-            elif is_gone and parcel.errand is not Errand.CANCEL:
+            elif is_gone and parcel.action is not ParcelAction.CANCEL:
                 settle_leftovers(log, row, parcel, self._codec, self._effects, now_ms)
             else:
                 finished.setdefault(log, []).append(row)

@@ -14,7 +14,7 @@ from ..schema.continuations import CONTINUATION_HEADER
 from ..schema.entries import Delivered, Done, Entry, FailedJobRemoved, MarkedFailed, Put, Replaced
 from ..schema.ids import JobId, keyed_id
 from ..schema.mail import MESSAGE_KINDS, Letter, LetterKind, Mailbox
-from ..schema.parcels import Errand, Parcel
+from ..schema.parcels import Parcel, ParcelAction
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
@@ -39,7 +39,7 @@ def append_with(log: ShardLog, entry: Entry, puts: Sequence[Put]) -> None:
 
 def pack(log: ShardLog, parcel: Parcel, now_ms: int, reader: JobRecord | None = None) -> Put:
     """Return the entry that opens a batch with a parcel. It omits the messages that the job `reader` has read."""
-    job = keyed_id(parcel.errand.value, f"{log_id_of(log.id)} {log.last_index} {parcel.job} {parcel.letters[0].id}")
+    job = keyed_id(parcel.action.value, f"{log_id_of(log.id)} {log.last_index} {parcel.job} {parcel.letters[0].id}")
     put = Put(parcel.header(), [(job, NO_PARAMS)], now_ms, NEVER_MS, more=True, mailbox=Mailbox(parcel.letters))
     if reader is not None and any(letter.kind in MESSAGE_KINDS for letter in parcel.letters):
         put.header = parcel.header(tuple([it for it in reader.header.carried if it[0] == CONTINUATION_HEADER]))
@@ -48,7 +48,7 @@ def pack(log: ShardLog, parcel: Parcel, now_ms: int, reader: JobRecord | None = 
 
 
 def pack_leftovers(
-    log: ShardLog, record: JobRecord, errand: Errand, now_ms: int, among: Collection[JobId] | None = None
+    log: ShardLog, record: JobRecord, action: ParcelAction, now_ms: int, among: Collection[JobId] | None = None
 ) -> list[Put]:
     """Return the parcel with the messages and the unfinished children of a job that leaves the shard, if it has any.
 
@@ -61,8 +61,10 @@ def pack_leftovers(
         letters = [letter for letter in letters if letter.id in among]
     if not letters or record.header.task == MESSAGE_TASK:
         return []
-    parcels = [Parcel(errand, record.job, letters, record.header.key, bool(record.header.sensitive))]
-    if errand is Errand.DELIVER:  # The job has not had its chance to read them, so even its first message goes on.
+    parcels = [Parcel(action, record.job, letters, record.header.key, bool(record.header.sensitive))]
+    if (
+        action is ParcelAction.DELIVER
+    ):  # The job has not had its chance to read them, so even its first message goes on.
         parcels = [parcels[0]._replace(letters=[it for it in letters if it.start is None]), *passing_on(letters)]
     # A merge discards this copy's step record, and with it the fact that a message was read.
     return [pack(log, parcel, now_ms, record if among is None else None) for parcel in parcels if parcel.letters]
@@ -72,7 +74,7 @@ def passing_on(letters: Iterable[Letter]) -> list[Parcel]:
     """Return the parcel that takes the messages with `start` to the next job with their custom id, if there are any."""
     starts = [(it, replace(it.start, hops=it.start.hops + 1, has_started=False)) for it in letters if it.start]
     moved = [replace(letter, start=start) for letter, start in starts]
-    return [Parcel(Errand.START, start.first_job, moved) for _, start in starts[:1]]
+    return [Parcel(ParcelAction.START, start.first_job, moved) for _, start in starts[:1]]
 
 
 def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:
@@ -84,14 +86,14 @@ def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:
         record = log.shard.jobs.record(job)
         if record is not None and record.state is not JobState.COMPLETED:
             puts += _pack_outcome(log, record, outcome, entry.at_ms)
-            puts += pack_leftovers(log, record, _errand_at_end(record, outcome), entry.at_ms) if is_final else []
+            puts += pack_leftovers(log, record, _action_at_end(record, outcome), entry.at_ms) if is_final else []
     return puts
 
 
-def _errand_at_end(record: JobRecord, outcome: Outcome) -> Errand:
+def _action_at_end(record: JobRecord, outcome: Outcome) -> ParcelAction:
     if outcome.status is not Status.CANCELLED:
-        return Errand.REPORT
-    return Errand.DELIVER if record.superseded_by else Errand.DISCARD  # The id then leads to the newer job.
+        return ParcelAction.REPORT
+    return ParcelAction.DELIVER if record.superseded_by else ParcelAction.DISCARD  # The id then leads to the newer job.
 
 
 def _pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int) -> Iterator[Put]:
@@ -99,17 +101,17 @@ def _pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int
         # A failed child can be retried, so each of its ends is a letter of its own.
         ending = keyed_id("outcome", f"{child.job} {log_id_of(log.id)} {log.last_index}")
         letter = Letter(LetterKind.OUTCOME, ending, job=child.job, outcome=outcome_for_parent(outcome))
-        yield pack(log, Parcel(Errand.DELIVER, parent, [letter]), now_ms)
+        yield pack(log, Parcel(ParcelAction.DELIVER, parent, [letter]), now_ms)
 
 
 def discard_failed_job(log: ShardLog, job: JobId) -> None:
     record = log.shard.dead[job]
-    append_with(log, FailedJobRemoved(job), pack_leftovers(log, record, Errand.DISCARD, record.ended_at_ms))
+    append_with(log, FailedJobRemoved(job), pack_leftovers(log, record, ParcelAction.DISCARD, record.ended_at_ms))
 
 
 def pack_cancellation(log: ShardLog, record: JobRecord, links: Iterable[Letter], now_ms: int) -> list[Put]:
     """Return the parcel that cancels some children of a job, if there are any."""
-    return [pack(log, Parcel(Errand.CANCEL, record.job, listed), now_ms)] if (listed := [*links]) else []
+    return [pack(log, Parcel(ParcelAction.CANCEL, record.job, listed), now_ms)] if (listed := [*links]) else []
 
 
 def replace_job(

@@ -9,7 +9,7 @@ from ..schema.entries import Adopted, MarkedFailed, Moved, Put
 from ..schema.events import MessagesUnread
 from ..schema.ids import JobId, display_id, keyed_id
 from ..schema.mail import MESSAGE_KINDS, Letter, LetterKind, Mailbox
-from ..schema.parcels import Errand, Parcel
+from ..schema.parcels import Parcel, ParcelAction
 from ..schema.payloads import NO_PARAMS
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import NEVER_MS
@@ -28,16 +28,18 @@ def settle_leftovers(
     # zhero 0.5.0 has kept its messages for a while after their job's end, whether that job had read them or not.
     messages = [letter for letter in parcel.letters if letter.kind in MESSAGE_KINDS and not _is_old(letter)]
     # A job that does not even read the message which has started it would otherwise start again for ever.
-    may_start = parcel.errand is not Errand.START
+    may_start = parcel.action is not ParcelAction.START
     passed_on = [it for it in messages if may_start and it.start is not None and not it.start.has_started]
     unread = [it for it in messages if not may_start or it.start is None or it.start.has_started]
-    kept = [letter for letter in unread if letter.kind is LetterKind.QUEUED and parcel.errand is not Errand.DISCARD]
+    kept = [
+        letter for letter in unread if letter.kind is LetterKind.QUEUED and parcel.action is not ParcelAction.DISCARD
+    ]
     if unread:
         names = ", ".join(sorted({letter.name for letter in unread})[:3])
         effects.emit(MessagesUnread(parcel.job, parcel.key, names, len(unread), len(kept)))
     for letter in kept:
-        _keep(log, parcel._replace(errand=Errand.DELIVER, letters=[letter]), codec, now_ms)
-    puts = [pack(log, Parcel(Errand.CANCEL, parcel.job, links), now_ms)] if links else []
+        _keep(log, parcel._replace(action=ParcelAction.DELIVER, letters=[letter]), codec, now_ms)
+    puts = [pack(log, Parcel(ParcelAction.CANCEL, parcel.job, links), now_ms)] if links else []
     puts += [pack(log, successor, now_ms) for successor in passing_on(passed_on)]
     if log.shard.jobs.is_live(row):  # A retried message has become a failed job again.
         append_with(log, Moved([row]), puts)

@@ -15,7 +15,7 @@ from ..replication.log import ShardLog
 from ..schema.entries import Delivered, Moved
 from ..schema.ids import JobId
 from ..schema.mail import Letter
-from ..schema.parcels import Errand
+from ..schema.parcels import ParcelAction
 from ..schema.records import Chunk, JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
 
@@ -70,7 +70,7 @@ def forward_unknown_letters(log: ShardLog, record: JobRecord | None, known: Know
     """Put the letters of a removed copy into a parcel, unless the shard that has finished the job has had them."""
     if record is not None:
         unknown = {letter.id for letter in record.mailbox if not _has_had(known, letter)}
-        if puts := pack_leftovers(log, record, Errand.DELIVER, now_ms, unknown):
+        if puts := pack_leftovers(log, record, ParcelAction.DELIVER, now_ms, unknown):
             append_with(log, Moved([]), puts)
 
 

@@ -34,7 +34,7 @@ from ..schema.entries import (
 )
 from ..schema.ids import JobId
 from ..schema.mail import Mailbox
-from ..schema.parcels import Errand, Parcel
+from ..schema.parcels import Parcel, ParcelAction
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import Chunk, JobRecord
 from ..schema.values import JobState
@@ -199,7 +199,7 @@ class LateJobs:
             self._pending.append(entry.job)
         elif isinstance(entry, Delivered) and (outcomes := [it for it in entry.letters if it.outcome is not None]):
             # The child's shard can have neither the child nor its parcel by the time of its own snapshot.
-            header = Parcel(Errand.DELIVER, entry.job, outcomes).header()
+            header = Parcel(ParcelAction.DELIVER, entry.job, outcomes).header()
             parcel = JobRecord(outcomes[0].id, header, NO_PARAMS, entry.at_ms, JobState.DELAYED, due_at_ms=NEVER_MS)
             self._builder.add_records_from(Chunk(records=[replace(parcel, mailbox=Mailbox(outcomes))]))
         elif isinstance(entry, Put):

@@ -1,7 +1,7 @@
 """*Parcels*: the letters that have left a job, and what must still be done with them.
 
 A parcel is stored as a job of `MESSAGE_TASK` that is never due, in the same atomic batch as the entry that causes it.
-`api/courier.py` carries its errand out, as often as necessary, and then removes it.
+`api/courier.py` carries its action out, as often as necessary, and then removes it.
 """
 
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from .values import Header
 _PARCEL_HEADER = "zhero-parcel"
 
 
-class Errand(Enum):
+class ParcelAction(Enum):
     """What must be done with the letters of a parcel. The texts are stored."""
 
     DELIVER = "deliver"
@@ -38,7 +38,7 @@ class Parcel(NamedTuple):
         key: The custom id of that job, if it has one and that is known.
     """
 
-    errand: Errand
+    action: ParcelAction
     job: JobId
     letters: Sequence[Letter]
     key: str = ""
@@ -46,18 +46,18 @@ class Parcel(NamedTuple):
 
     def header(self, carried: CarriedHeaders = ()) -> Header:
         """Return the header of the job that stores the parcel."""
-        address = _PARCEL_HEADER, f"{self.errand.value} {format_job_id(self.job)} {self.key}"
+        address = _PARCEL_HEADER, f"{self.action.value} {format_job_id(self.job)} {self.key}"
         sensitive = ("key", "message") if self.is_sensitive else ()
         return Header(MESSAGE_TASK, announce=False, result_ttl_ms=0, sensitive=sensitive, carried=(address, *carried))
 
 
-_ERRANDS = {errand.value: errand for errand in Errand}
+_ACTIONS = {action.value: action for action in ParcelAction}
 
 
 def parcel_in(header: Header, letters: Sequence[Letter]) -> Parcel | None:
     """Return the parcel that a job of `MESSAGE_TASK` stores, or None if the job has the form of zhero 0.5.0."""
     match dict(header.carried).get(_PARCEL_HEADER, "").split(" ", 2):
-        case [errand, text, key] if errand in _ERRANDS and (job := parse_job_id(text)):
-            return Parcel(_ERRANDS[errand], job, letters, key, bool(header.sensitive))
+        case [action, text, key] if action in _ACTIONS and (job := parse_job_id(text)):
+            return Parcel(_ACTIONS[action], job, letters, key, bool(header.sensitive))
         case _:
             return None

@@ -118,7 +118,7 @@ class MessageChecker:
             for entry in read_entries(STEP_RECORD_PREFIX + appended):
                 if entry.letter and entry.data:
                     if entry.data not in self._messages:
-                        raise InvariantViolation("P3: a job received a message that nobody has sent", job)
+                        raise InvariantViolation("P3: a job received a message that was never sent", job)
                     yield self._messages[entry.data], entry.call
 
     def _require_unreceived(self, message: _Message, problem: str, at_us: int) -> None:

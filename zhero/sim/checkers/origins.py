@@ -52,7 +52,7 @@ class OriginChecker:
                     self._transferred[job] = self._unfinished.pop(job)
             elif isinstance(entry, Imported | Moved | PrimaryRejoined):
                 must_check = True
-                # A parcel ends with its removal. `messages.py` and `children.py` check that its errand was done.
+                # A parcel ends with its removal. `messages.py` and `children.py` check that its action was done.
                 for job in self._parcels.intersection(entry.jobs) if isinstance(entry, Moved) else ():
                     self._unfinished.pop(job, None)
         for name, shard in shards.items() if must_check else ():

@@ -123,7 +123,7 @@ class MailCallers:
         return replace(call, letters=[replace(letter, sender=self._rng.getrandbits(63))]) if letter.key else call
 
     def release_receivers(self) -> None:
-        """From now on, cancel each job that waits for a message which nobody will send.
+        """From now on, cancel each job that waits for a message which no caller will send.
 
         A job that has its message must be woken by the cluster, and the cluster must cancel the child of an ended job.
         """

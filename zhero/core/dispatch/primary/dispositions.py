@@ -27,7 +27,7 @@ from ...schema.events import JobRetried, JobStarted, ReportIgnored
 from ...schema.ids import JobId
 from ...schema.members import Incarnation
 from ...schema.messages import ReportsAcked
-from ...schema.parcels import Errand
+from ...schema.parcels import ParcelAction
 from ...schema.records import InterruptedRun, Interruption, JobRecord
 from ...schema.timestamps import deadline_after
 from ...schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
@@ -157,7 +157,7 @@ class Dispositions:
         if isinstance(entry, MarkedFailed):
             append_final(log, entry)
         else:
-            append_with(log, entry, pack_leftovers(log, record, Errand.REPORT, now_ms))
+            append_with(log, entry, pack_leftovers(log, record, ParcelAction.REPORT, now_ms))
 
     def _send_ack(self, worker: Incarnation, ack: ReportsAcked) -> None:
         if worker in self._member_list:
