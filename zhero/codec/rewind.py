@@ -36,8 +36,9 @@ def without_calls(record: bytes, calls: list[CallId]) -> bytes:
     kept_counts = [0, *accumulate(map(is_kept, entries))]
     packer = EntryPacker()
     packed = [packer.pack(_renumbered(entry, kept_counts)) for entry in [*filter(is_kept, entries), REWIND]]
-    data, offset = pack_append(STEP_RECORD_PREFIX, packed)
-    return STEP_RECORD_PREFIX[:offset] + data
+    prefix = record[: len(STEP_RECORD_PREFIX)]  # The remaining calls keep the identities of their version.
+    data, offset = pack_append(prefix, packed)
+    return prefix[:offset] + data
 
 
 def _call_of(entry: RecordEntry) -> CallId | None:

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from msgpack import Unpacker, packb, unpackb
 
-from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX
+from ..core.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, STEP_RECORD_PREFIXES
 
 CHILD_SUFFIX = ".invoke"
 """The suffix of a task's name in a call of a child, by which that call differs from a call of a step."""
@@ -231,7 +231,7 @@ def summary_of(error: bytes) -> tuple[str, str]:
 
 
 def is_step_record(checkpoint: bytes) -> bool:
-    return checkpoint.startswith(STEP_RECORD_PREFIX)
+    return checkpoint.startswith(STEP_RECORD_PREFIXES)
 
 
 def pack_entry(entry: RecordEntry, previous_origin: bytes | None = None, previous_end_ms: int = 0) -> bytes:

@@ -7,7 +7,7 @@ from functools import partial
 
 from ..codec.step_record import EntryPacker, RecordEntry, pack_append
 from ..core.limits import STEP_RECORD_MAX_BYTES
-from ..core.schema.values import STEP_RECORD_PREFIX
+from ..core.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX
 from ..diagnostics.logger import LOG
 from ..errors import RecordFull, ZheroError
 from ..runtime.execution.context import RunningJob, SaveCallback, pending_save
@@ -33,7 +33,14 @@ class RecordWriter:
         self._latest: Saved | None = None
         self._is_writing = False
         self._error = ""
-        self._size = len(running.run.checkpoint) or len(STEP_RECORD_PREFIX)  # includes the unsent entries
+        new_prefix = OLD_STEP_RECORD_PREFIX if running.step_settings().has_old_member else STEP_RECORD_PREFIX
+        self._prefix = running.run.checkpoint[: len(STEP_RECORD_PREFIX)] or new_prefix
+        self._size = len(running.run.checkpoint or self._prefix)  # includes the unsent entries
+
+    @property
+    def is_old(self) -> bool:
+        """Whether the record has the version of zhero 0.5.0."""
+        return self._prefix == OLD_STEP_RECORD_PREFIX
 
     @property
     def latest(self) -> Saved | None:
@@ -84,7 +91,7 @@ class RecordWriter:
             self._finish(saved, self._error)
             return
         record = self._running.run.checkpoint
-        data, offset = pack_append(record or STEP_RECORD_PREFIX, entries)
+        data, offset = pack_append(record or self._prefix, entries)
         try:
             self._save(self._running, data, offset).add_done_callback(partial(self._on_reply, saved))
         except ZheroError as error:

@@ -12,7 +12,7 @@ from zhero.codec.recorded_output import layout_entry, recorded_output
 from zhero.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_entry
 from zhero.codec.values import encode
 from zhero.core.schema.stored_output import split_output, with_output
-from zhero.core.schema.values import STEP_RECORD_PREFIX, Outcome, Status
+from zhero.core.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX, Outcome, Status
 
 A, B, C = (encode(word, "part") for word in "abc")
 PLAIN = Outcome(Status.SUCCEEDED, encode(7, "result"))
@@ -38,7 +38,7 @@ def test_result_without_output_is_unchanged():
 
 def test_record_with_parts_and_a_layout_has_the_bytes_of_version_1():
     entries = STEP._replace(parts=B + C), layout_entry([B, C], [A, B, C])
-    assert STEP_RECORD_PREFIX + b"".join(map(pack_entry, entries)) == RECORD_1
+    assert OLD_STEP_RECORD_PREFIX + b"".join(map(pack_entry, entries)) == RECORD_1
     assert recorded_output(RECORD_1, 0).parts == [A, B, C]
 
 

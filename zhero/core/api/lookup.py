@@ -15,7 +15,7 @@ from ..runtime_probes import RuntimeProbes
 from ..schema.ids import JobId, keyed_id
 from ..schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
-from ..schema.values import STEP_RECORD_PREFIX, JobInfo
+from ..schema.values import STEP_RECORD_PREFIXES, JobInfo
 from ..schema.waits import Wait
 from .absence import HAS_FINISHED
 from .listing import Pages, finished_info, list_pages
@@ -126,6 +126,6 @@ class JobLookup:
 
 def _describe(shard: Shard, job: JobId, wait: Wait | None, with_steps: bool) -> JobInfo | None:
     info, record = shard.info(job, wait), shard.jobs.record(job) or shard.dead.get(job)
-    if info is None or record is None or not (with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIX)):
+    if info is None or record is None or not (with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIXES)):
         return info
     return replace(info, checkpoint=record.checkpoint)

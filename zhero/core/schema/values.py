@@ -300,8 +300,11 @@ JOB_SLEEPING, JOB_WAITING = SUSPENSION_KINDS = "JobSleeping", "JobWaiting"
 """The `Failure.kind` of a run that was suspended until a time, or until a message arrives. The message has details."""
 SNOOZE_KINDS = ("Snooze", "TooMany", *SUSPENSION_KINDS)
 """The `Failure.kind` of a run that has postponed its job. Its status is FAILED, although it is no failure."""
-STEP_RECORD_PREFIX = b"\xc1zs\x01"
+STEP_RECORD_PREFIX = b"\xc1zs\x02"
 """The start of a checkpoint that records durable steps. No encoded value begins so. The last byte is the version."""
+OLD_STEP_RECORD_PREFIX = b"\xc1zs\x01"
+"""The start of a step record that zhero 0.5.0 can continue. `codec/step_record.py` describes the differences."""
+STEP_RECORD_PREFIXES = (STEP_RECORD_PREFIX, OLD_STEP_RECORD_PREFIX)
 OVERLAP_BYTES = 4
 """How many stored bytes an append to a checkpoint must repeat. In a step record, they are a checksum or the prefix."""
 _RETRY_EXPIRED = "the retry did not start in time (expires)"

@@ -47,17 +47,19 @@ PROGRESS_INTERVAL_S = 0.25
 
 
 class StepSettings(NamedTuple):
-    """The settings of a test node that affect durable steps.
+    """The facts about a node that affect durable steps.
 
     Attributes:
         is_test: Whether even a short wait suspends its job, so that the test can skip it.
         replays: Whether a job starts again after each step.
         clock_offset_ms: The node's time of day minus the real time.
+        has_old_member: Whether a member runs zhero 0.5.0, so that a new record must have the version that it reads.
     """
 
     is_test: bool = False
     replays: bool = False
     clock_offset_ms: int = 0
+    has_old_member: bool = False
 
 
 _DEFAULT_STEP_SETTINGS = StepSettings()
