@@ -1,0 +1,51 @@
+"""The header of a *cleanup job*, which a job leaves behind if it is cancelled while it is suspended.
+
+A cleanup job has the task, the arguments and the step record of the cancelled job. Its run replays that record, and
+raises the cancellation at the wait, so that the task's `finally` blocks can run their steps.
+"""
+
+from typing import NamedTuple
+
+from .ids import display_id
+from .payloads import CarriedHeaders
+from .values import Header, Run
+
+CLEANUP_HEADER = "zhero-cleanup"
+
+
+class CancelledJob(NamedTuple):
+    """The identity of a cancelled job, which the task's code also sees in the cleanup job.
+
+    Attributes:
+        job_id: The id that users see.
+    """
+
+    idempotency_key: bytes
+    job_id: str
+
+    @property
+    def text(self) -> str:
+        """The value of `CLEANUP_HEADER`."""
+        return f"{self.idempotency_key.hex()} {self.job_id}"
+
+
+def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
+    """Return the cancelled job that the headers of a cleanup job name, or None for any other job."""
+    for name, value in carried:
+        if name == CLEANUP_HEADER:
+            try:
+                key, job_id = value.split(" ", 1)
+                return CancelledJob(bytes.fromhex(key), job_id)
+            except ValueError:
+                return None
+    return None
+
+
+def is_cleanup(header: Header) -> bool:
+    return cancelled_job_of(header.carried) is not None
+
+
+def own_id_of(run: Run) -> str:
+    """Return the id that the task's code sees as that of its job."""
+    cancelled = cancelled_job_of(run.header.carried) if run.header.carried else None
+    return display_id(run.job, run.header.key) if cancelled is None else cancelled.job_id
