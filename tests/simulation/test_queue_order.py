@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.scripts import Script
+from tests.support.scripts import FailsOnce, Script
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId, child_key, keyed_id
@@ -93,4 +93,22 @@ def test_jobs_of_killed_workers_keep_their_order(killed: str, limits: tuple[Limi
         script.wait(seconds=0.5)
     script.wait(seconds=5)
     assert start_order(script, jobs, "a") == [*range(8)]
+    script.finish()
+
+
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "stopped at once"])
+def test_takeover_in_parts_keeps_strict_order(is_killed: bool) -> None:
+    task = FailsOnce(TaskSpec("mail", limits=(LimitSpec("mail()", 1, in_order=True),)), run_ms=(10, 10))
+    limits = Limits(at_once_count=0, chunk_bytes=5)
+    script = Script("a", "b", tasks=[task], limits=limits, journals=False)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("a", task) for _ in range(4)]
+    script.wait(seconds=0.2)
+    script.require([started.run.job for started in script.runs] == jobs[:1], "the first job waits for its retry")
+    if is_killed:
+        script.kill("a")
+    else:
+        script.stop("a", within_s=0)
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+    assert [jobs.index(started.run.job) for started in script.runs] == [0, 0, 1, 1, 2, 2, 3, 3]
     script.finish()

@@ -143,10 +143,14 @@ class Transfers:
         is_due = batch is not None and batch.send_at_ms is not None and batch.send_at_ms <= now_ms
         if batch is not None and is_due:
             self._send(batch, now_ms)
-        if self._shards.delayed is not None:
-            is_sending = self._batch is not None and self._batch.is_ordered
-            self._shards.delayed.shard.queue.expects_older_jobs = is_sending or self._awaited_journals.is_waiting
+        if (delayed := self._shards.delayed) is not None:
+            delayed.shard.queue.expects_older_jobs = self._may_get_older_jobs(delayed)
         return is_due or log.last_index != last_index
+
+    def _may_get_older_jobs(self, delayed: ShardLog) -> bool:
+        """Return whether jobs with `in_order` limits may still reach the delayed shard, ahead of those that it has."""
+        is_sending = self._batch is not None and self._batch.is_ordered
+        return is_sending or self._awaited_journals.is_waiting or self._placement.imports.is_taking_over_into(delayed)
 
     @property
     def _is_cluster_stopping(self) -> bool:

@@ -114,6 +114,11 @@ class ReplicaImports:
         """Return whether chunks remain to be merged into a local shard."""
         return any(item.merge.target is target and item.next_at_ms is not None for item in self._imports.values())
 
+    def is_taking_over_into(self, target: ShardLog) -> bool:
+        """Return whether chunks of a takeover remain. Unlike a handoff, it does not merge the linked jobs first."""
+        remaining = (item for item in self._imports.values() if item.query is not None and item.next_at_ms is not None)
+        return any(item.merge.target is target for item in remaining)
+
     def merge_results_of_id(self, first: JobId, target: ShardLog, now_ms: int) -> None:
         """Merge the results of the jobs with a custom id ahead of their turn. They show whether the id is free."""
         for item in self._imports.values():
