@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.scripts import Script
+from zhero.core.failover.offers import Offers
 from zhero.core.limits import Limits
 from zhero.core.schema.requests import Leave
 from zhero.core.schema.values import TaskSpec
@@ -77,3 +78,26 @@ def test_servers_leave_their_ready_jobs_in_the_journal(names):
 def test_last_servers_without_journals_run_every_job(names):
     script = Script(*names, tasks=TASKS, journals=False)
     assert all(map(script.has_succeeded, stop_with_backlog(script, names, will_restart=True)))
+
+
+@pytest.mark.parametrize("journals", [False, True])
+def test_node_whose_handoff_is_refused_stays_until_its_backup_has_the_last_result(journals, monkeypatch):
+    monkeypatch.setattr(Offers, "_accept", lambda self, shard_id, *_, **__: self._refuse(shard_id))
+    script = Script("a", "b", tasks=TASKS, workers=0, journals=journals)
+    script.set_workers("a", 1)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", BLOCKER)
+    script.wait_until(lambda: script.runs)
+    script.send("a", Leave(10_000))
+    script.wait(seconds=0.9)
+    script.cut("a", "b", one_way=True)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=0.5)
+    assert not script.node("a").observed.has_left
+
+    script.heal_network()
+    script.set_workers("b", 1)
+    script.wait_until(lambda: len(script.simulation.live_nodes) == 1)
+    assert script.now_s - script.runs[0].at_s < 8
+    script.wait(seconds=5)
+    assert len(script.runs_of(job)) == 1

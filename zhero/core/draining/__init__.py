@@ -20,7 +20,7 @@ disks:
   that each lost job is reported once.
 
 Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup. Before
-the deadline, it does not leave while a reply waits for a commit.
+the deadline, it does not leave while a reply waits for a commit, or while a backup that stays lacks its last entries.
 
 At the shutdown deadline, the node interrupts the jobs that are still running. It leaves only after these jobs have
 stopped, so that they count against their concurrency limits for as long as they run. That includes the jobs

@@ -11,6 +11,7 @@ from ..failover.owner import Ownership
 from ..failover.placement import Placement
 from ..failover.takeover import Takeover
 from ..journal.writer import JournalWriter
+from ..limits import FAILED_DISK_PERCENT
 from ..membership.link import Link
 from ..membership.member_list import MemberList
 from ..replication.backup import Replicas
@@ -36,6 +37,7 @@ class Stay(Enum):
     NEEDED_REPLICA = "a shard of which it keeps a replica has no other backup yet"
     SURVEY = "it is checking whether a member has newer state, and its journal would count as outdated"
     ASSIGNED_JOBS = "other members run its jobs, whose results it must record"
+    BACKUP = "a backup that will take its shard over has not stored the last entries"
     OWNER = "the owner leaves last, because jobs on other members may still enqueue delayed jobs or workflows"
     READY_JOBS = "it can still start a ready job"
     SUCCESSOR = "a member that can take its jobs may still appear"
@@ -116,6 +118,8 @@ class ReasonsToStay:
         """Return why an idle node that keeps its shards waits: a job can still finish, or a member may take them."""
         if any(worker in self._member_list for log in self._shards for worker in log.shard.jobs.assigned_counts):
             return Stay.ASSIGNED_JOBS
+        if self._is_staying_backup_behind():
+            return Stay.BACKUP
         are_others_leaving = any(member.is_leaving for member in self._member_list.peers)
         if are_others_leaving and self._ownership.is_local:
             return Stay.OWNER
@@ -125,6 +129,16 @@ class ReasonsToStay:
             return Stay.READY_JOBS
         successor_may_come = are_others_leaving or self._deadlines.successor_until_ms is not None
         return Stay.SUCCESSOR if successor_may_come and self._shards.jobs_count > 0 else None
+
+    def _is_staying_backup_behind(self) -> bool:
+        """Return whether a member that has refused the handoff would take over an outdated replica.
+
+        The last entries precede the leave message, but the member can notice the closed socket before it reads either.
+        """
+        # A member whose disk stores nothing would never acknowledge them.
+        staying = [it for it in self._member_list.peers if not it.is_leaving and it.full_percent < FAILED_DISK_PERCENT]
+        backups = [(log, log.backups.get(member.incarnation)) for log in self._shards for member in staying]
+        return any(backup is not None and backup.acked_index < log.last_index for log, backup in backups)
 
     def _with_journal(self) -> Stay | None:
         if self._jobs.has_work() and self._capacity.accepts_jobs:
