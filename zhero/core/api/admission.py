@@ -46,7 +46,7 @@ from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import Put, Replaced
 from ..schema.events import JobMerged, JobQueued
-from ..schema.ids import NO_JOB, JobId, keyed_id, next_keyed_id, stored_call_id
+from ..schema.ids import NO_JOB, JobId, is_child_key, keyed_id, next_keyed_id, stored_call_id
 from ..schema.mail import LetterKind, Mailbox, NewJob, link
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep, Refusal, Refused
@@ -539,6 +539,9 @@ def check_values(call: Enqueue, spec: TaskSpec | None, limits: Limits) -> Refuse
     if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
         text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
         return Refused(Refusal.PARAMS_INVALID, text)
+    # A parent finds its children at the owner, which has only the jobs with custom ids.
+    if call.parent and not (call.keyed and is_child_key(call.key)):
+        return Refused(Refusal.PARAMS_INVALID, "a job with a parent must have the custom id of a child")
     if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
         return Refused(Refusal.TOO_LARGE, f"the job's headers exceed the limit of {CARRIED_MAX_BYTES} bytes")
     if call.unique is not None and not is_valid_unique(call.unique):

@@ -261,6 +261,7 @@ class ReplyModel:
             and all(job != NO_JOB and len(params) <= self._limits.payload_max_bytes for job, params in call.jobs)
             and 0 <= call.delay_ms <= DURATION_MAX_MS
             and abs(call.priority or 0) <= PRIORITY_MAX
+            and not call.parent  # Only a damaged frame names one here.
         )
 
     def _on_cancel(self, caller: Caller, call: CancelJob, answer: Answer | None, step: TraceStep) -> None:

@@ -19,3 +19,10 @@ def test_retry_promises_no_outcome_that_the_parent_already_has() -> None:
     assert owner.ask_and_wait(retry).reason is Refusal.NOT_ACCEPTED
     cluster.heal()
     cluster.until(lambda: owner.ask_and_wait(retry) == Accepted([child]))
+
+
+def test_job_with_a_parent_needs_the_id_of_a_child() -> None:
+    peer = form_cluster("a", slots=0).peers["a"]
+    (parent,), jobs = peer.put("t"), [(keyed_id("t", "other"), NO_PARAMS)]
+    for call in (Enqueue("t", jobs, parent=parent), Enqueue("t", jobs, keyed=True, key="other", parent=parent)):
+        assert peer.ask_and_wait(call).reason is Refusal.PARAMS_INVALID
