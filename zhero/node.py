@@ -33,7 +33,7 @@ from .concurrency.greenlets import refuse_greenlets
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.membership.renames import under_all_names
-from .core.rules.releases import why_refused
+from .core.rules.releases import Feature, why_refused
 from .core.schema.events import (
     EngineEvent,
     IdentityTaken,
@@ -59,7 +59,7 @@ from .runtime.driver_setup import DriverSetup, open_journal_in
 from .runtime.execution.children.carried import CarriedContext
 from .runtime.execution.children.launcher import probe
 from .runtime.execution.children.program import Program
-from .runtime.execution.context import RUNNING, current_notes, redact_current
+from .runtime.execution.context import RUNNING, StepSettings, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
@@ -764,6 +764,10 @@ class Node(Hub):
 
     def _running(self) -> Driver:
         return (self._substitute() or self)._own_channel.running()
+
+    def _step_settings(self) -> StepSettings:
+        driver = self._driver
+        return StepSettings(has_old_member=driver is not None and driver.lacks(Feature.STEP_RECORDS))
 
     def _substitute(self) -> Node | None:
         """Return the test node that works in place of this node, which then neither starts nor stops."""

@@ -108,7 +108,8 @@ async def notify():
 async def waits_for(job, key):
     return any(step.label == f"go[{key}]" for step in (await hub.job(job)).steps)
 
-hub = zhero.Node([everything, notify, impatient], data_dir="rollback" if "rollback" in sys.argv[1] else "data")
+data_dir = "idle" if "idle" in sys.argv[1] else "rollback" if "rollback" in sys.argv[1] else "data"
+hub = zhero.Node([everything, notify, impatient], data_dir=data_dir, **{"workers": 0} if data_dir == "idle" else {})
 """
 
 
@@ -134,11 +135,21 @@ def roll_back(deployment, node):
     return old
 
 
-@pytest.mark.parametrize("release", [*by_tier("0.4.0"), CURRENT])
+def start_with_old_member(deployment):
+    """Return a node of this release, and a member of the previous one that runs no job."""
+    old = deployment.start(PREVIOUS, "idle")
+    new = deployment.start(CURRENT, "node")
+    new.wait_until("len(hub.members()) == 2")
+    return new, old
+
+
+@pytest.mark.parametrize("release", [*by_tier("0.4.0"), "mixed"])
 def test_job_continues_in_both_directions(deployment, release):
-    node = deployment.start(release, "node")
+    node, idle = start_with_old_member(deployment) if release == "mixed" else (deployment.start(release, "node"), None)
     job = node("(await everything.enqueue()).id")
     node.wait_until(f"waits_for({job!r}, 0)")
+    if idle is not None:
+        idle.stop()
     node.stop()
     node = roll_back(deployment, deployment.start(CURRENT, "node"))  # possible until the job has a message
     node(f"go.send({job!r}, 0, key=0)")
@@ -155,6 +166,15 @@ def test_job_continues_in_both_directions(deployment, release):
     assert {text: count for text, count in effects.items() if count > 1} == {}
 
 
+def test_job_that_this_release_has_begun_keeps_the_previous_release_out(deployment):
+    new = deployment.start(CURRENT, "node")
+    job = new("(await notify.enqueue()).id")
+    new.wait_until(f"(await hub.job({job!r})).is_suspended")
+    deployment.start(PREVIOUS, "rollback")
+    new.wait_until("'or durable steps that 0.6.0 has stored' in open('log').read()")
+    assert new("len(hub.members())") == 1
+
+
 def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating_it(deployment):
     old = deployment.start("0.4.0", "node")
     job = old("(await notify.enqueue()).id")
@@ -167,10 +187,11 @@ def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating
 
 
 def test_previous_release_does_not_take_the_error_of_an_interrupted_wait_for_a_message(deployment):
-    new = deployment.start(CURRENT, "node")
+    new, idle = start_with_old_member(deployment)
     job = new("(await impatient.enqueue()).id")
     new.wait_until(f"(await hub.job({job!r})).is_suspended")
     assert new(f"[step.outcome for step in (await hub.job({job!r})).steps]") == ["failed", "waiting"]
+    idle.stop()
     old = roll_back(deployment, new)
     old(f"answer.send({job!r}, ['yes'])")
     old(f"answer.send({job!r}, ['yes'], key=0)")

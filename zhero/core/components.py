@@ -78,6 +78,7 @@ from .recovery import Recovery
 from .replication.backup import Replicas
 from .replication.log import LocalShards, ShardLog
 from .replication.primary import Replicator
+from .rules.releases import needs_current
 from .runtime_probes import RuntimeProbes
 from .schema.members import Incarnation, MemberInfo
 
@@ -408,7 +409,7 @@ class Components:
             routing,
             self._has_all_jobs,
         )
-        self.membership.release_gate.has_mailboxes = self._has_mailboxes
+        self.membership.release_gate.has_new_formats = self._has_new_formats
         self.cluster_calls = ClusterCalls(
             self.members,
             self.shards,
@@ -602,10 +603,10 @@ class Components:
             departure,
         )
 
-    def _has_mailboxes(self) -> bool:
+    def _has_new_formats(self) -> bool:
         stores = [*[log.shard.jobs for log in self.shards], *[replica.shard.jobs for _, replica in self.replicas]]
-        records = (store.find_record(job) for store in stores for job in (*store.mail.owners, *store.mail.parcels))
-        return any(record is not None and record.mailbox.size for record in records)
+        tables = [table for store in stores for table in (store.stored_records, store.dead)]
+        return any(needs_current(record) for table in tables for record in table.values())
 
     def _has_all_jobs(self) -> bool:
         """Return whether no takeover and no restore is adding jobs, so that no workflow or parent lacks a part."""

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Any, Literal, cast
 from zlib import crc32
 
+from ..core.rules.releases import needs_current
 from ..core.rules.validation import is_valid_restore_part
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
@@ -33,7 +34,8 @@ from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 4
 """Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
-messages, child jobs, results with output and overrides of limits. Version 4 adds mailboxes."""
+messages, child jobs, results with output and overrides of limits. Version 4 adds mailboxes and
+version 2 of the step record."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -154,7 +156,7 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    version = VERSION if any(job.record.mailbox for job in contents.jobs.values()) else 3  # 0.5.0 can read that.
+    version = VERSION if any(needs_current(job.record) for job in contents.jobs.values()) else 3  # 0.5.0 reads 3.
     yield _encode("header", _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch))
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))

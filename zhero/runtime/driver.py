@@ -28,6 +28,7 @@ from ..core.draining.reasons_to_stay import Stay
 from ..core.engine import Engine
 from ..core.jobs.shard import Shard
 from ..core.recovery import rebuild_shards
+from ..core.rules.releases import Feature
 from ..core.schema.effects import Send
 from ..core.schema.ids import NodeId
 from ..core.schema.journal import JournalContents
@@ -393,6 +394,10 @@ class Driver:
 
     def alive_members(self) -> list[MemberStatus]:
         return [status for status in self.members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+
+    def lacks(self, feature: Feature) -> bool:
+        """Return whether a member runs a release without this feature. Safe to call from any thread."""
+        return self._engine.status.lacks(feature)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that an enqueue call is certain to get, or None. Safe to call from any thread.

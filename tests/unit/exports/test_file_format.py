@@ -18,7 +18,16 @@ from zhero.core.schema.constraints import LimitSpec, UniqueKey
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import NO_PRIMARY, Incarnation
 from zhero.core.schema.records import JobRecord, ScheduleState
-from zhero.core.schema.values import Failure, Header, JobState, Outcome, Pause, Status
+from zhero.core.schema.values import (
+    OLD_STEP_RECORD_PREFIX,
+    STEP_RECORD_PREFIX,
+    Failure,
+    Header,
+    JobState,
+    Outcome,
+    Pause,
+    Status,
+)
 from zhero.core.schema.workflows import StepInput, StepSpec
 from zhero.errors import ExportInvalid
 from zhero.exports import file_format, text_lines
@@ -113,6 +122,13 @@ def test_version_1_is_read_and_differs_only_in_its_header() -> None:
     assert LINES[1:] == GOLDEN.read_bytes().splitlines(keepends=True)[1:]
     assert json.loads(LINES[0])["version"] == 3
     assert read_export(GOLDEN, no_progress) == CONTENTS
+
+
+@pytest.mark.parametrize(("prefix", "version"), [(OLD_STEP_RECORD_PREFIX, 3), (STEP_RECORD_PREFIX, 4)])
+def test_step_record_decides_whether_the_previous_release_reads_the_export(prefix: bytes, version: int) -> None:
+    record = JobRecord(JobId(1), Header("order"), b"\x80", AT_MS, JobState.READY, checkpoint=prefix)
+    header, *_ = export_lines(Contents(AT_MS, jobs={record.job: ExportedJob(record, None)}), no_progress)
+    assert json.loads(header)["version"] == version
 
 
 def test_time_of_a_call_is_kept() -> None:

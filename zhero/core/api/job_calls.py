@@ -19,6 +19,7 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..rules.policies import limits_of
+from ..rules.releases import Feature
 from ..rules.search import is_waiting_job
 from ..schema.effects import Caller
 from ..schema.entries import (
@@ -51,7 +52,7 @@ from ..schema.requests import (
     WakeJob,
 )
 from ..schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
-from ..schema.values import OVERLAP_BYTES, JobState, Outcome, Status
+from ..schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, is_never
 from .replies import Replies
 from .routing import Routing
@@ -104,6 +105,10 @@ def _continues(record: JobRecord, call: SaveCheckpoint) -> bool:
     # Without the whole overlap, the append could also fit a shorter record from the other side of a partition.
     has_overlap = offset == 0 or 0 < offset <= len(stored) - OVERLAP_BYTES
     return has_overlap and call.state.startswith(stored[offset : offset + len(call.state)])
+
+
+def _begins_new_record(record: JobRecord, call: SaveCheckpoint) -> bool:
+    return not record.checkpoint and call.state.startswith(STEP_RECORD_PREFIX)
 
 
 class JobCalls:
@@ -270,6 +275,9 @@ class JobCalls:
             self._replies.send(caller, Refused(Refusal.TOO_LARGE, problem))
         elif log is None or record is None or record.worker != worker or not _continues(record, call):
             self._replies.send(caller, ActionResult(False))
+        elif _begins_new_record(record, call) and (problem := self._member_list.lacking(Feature.STEP_RECORDS)):
+            # The member has joined since the run chose the version. The next run chooses the old one.
+            self._replies.send(caller, Refused(Refusal.NOT_UPGRADED, problem))
         else:
             if call.offset is None:
                 has_recovered = call.state != record.checkpoint and log.shard.has_recovered(record, now_ms)

@@ -298,6 +298,7 @@ class MemberList:
 
     def lacking(self, feature: releases.Feature) -> str:
         """Return why the cluster cannot use a feature of this release yet, or "" if every member supports it."""
+        # Other threads call this too. `others` is replaced, and never modified.
         return releases.lacking(feature, (member.info for member in self.others))
 
     def members_for(self, work: WorkKey) -> list[Member]:

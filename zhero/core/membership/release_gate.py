@@ -5,7 +5,7 @@ becomes a member, and the rest of the core deals with one protocol version.
 
 - An outdated client or node that contacts this node gets `Rejected`, with the upgrade path as the reason.
 - Gossip about a live outdated node, which a member with the previous release can admit, is reported and ignored.
-- A node with the previous release is outdated too, once this node stores a mailbox.
+- A node with the previous release is outdated too, once this node stores a job that `needs_current`.
 - If this node learns of a live outdated node before it has joined, it gives up joining, and the runtime stops it.
 
 A starting node stops because it could only found a second cluster, which would run every schedule again. It has
@@ -33,11 +33,11 @@ class ReleaseGate:
     """Keeps the messages from and about outdated processes away from the rest of the core.
 
     Attributes:
-        has_mailboxes: Returns whether this node stores a mailbox, which a node with the previous release would drop.
+        has_new_formats: Returns whether this node stores a job of which the previous release would lose a part.
     """
 
     def __init__(self, member_list: MemberList, joining: Joining, effects: EffectBuffer) -> None:
-        self.has_mailboxes: Callable[[], bool] = bool
+        self.has_new_formats: Callable[[], bool] = bool
         self._member_list = member_list
         self._joining = joining
         self._effects = effects
@@ -85,6 +85,6 @@ class ReleaseGate:
         # A node that has died or left is history, which a cluster remembers for some time after an upgrade.
         if update.state not in (MemberState.ALIVE, MemberState.SUSPECT) or is_current(update.member.version):
             return False
-        is_lossy = update.member.incarnation not in self._member_list and self.has_mailboxes()
+        is_lossy = update.member.incarnation not in self._member_list and self.has_new_formats()
         # An invalid update passes, because its handler rejects and reports it.
         return (is_lossy or not is_supported(update.member.version)) and is_valid_member_update(update)

@@ -11,6 +11,7 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..rounds import Rounds
 from ..rules.definitions import parse_definition
+from ..rules.releases import Feature
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberInfo, ShardId, ShardName
 from ..schema.requests import Enqueue, MemberStatus
@@ -73,6 +74,10 @@ class EngineStatus:
     def absent_peers(self) -> Collection[NodeId]:
         """The former peers without which this node has continued. Held jobs may wait for their answers."""
         return self._parts.placement.gate.absent
+
+    def lacks(self, feature: Feature) -> bool:
+        """Return whether a member runs a release without this feature. Any thread may call this."""
+        return bool(self._parts.members.lacking(feature))
 
     def shares_directory_with(self, peer: Incarnation) -> bool:
         """Return whether a peer is a member with this node's directory id; see `DiskPort.set_directory_id`."""

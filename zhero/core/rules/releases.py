@@ -6,8 +6,11 @@ supports it. Until then, the call is refused or the job waits. No other module c
 
 from collections.abc import Iterable
 from enum import Enum
+from functools import lru_cache
 
 from ..schema.members import MemberInfo
+from ..schema.records import JobRecord
+from ..schema.values import STEP_RECORD_PREFIX
 
 _OLDEST_SUPPORTED, _CURRENT = (0, 5), (0, 6)
 
@@ -17,8 +20,8 @@ UNSUPPORTED_RELEASE = (
     "one release at a time, or stop all nodes and start them with this release"
 )
 """The end of each message about a refused process, after words such as "the node runs"."""
-_LACKS_MAILBOXES = (
-    "zhero 0.5.0, which would lose the messages and child jobs that 0.6.0 has stored: upgrade it to 0.6.0"
+_WOULD_LOSE_DATA = (
+    "zhero 0.5.0, which would lose the messages, child jobs or durable steps that 0.6.0 has stored: upgrade it to 0.6.0"
 )
 
 
@@ -28,6 +31,7 @@ class Feature(Enum):
     EQUAL_KEYS = "one key for all equal values"
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
     MAILBOXES = "a job's mailbox"
+    STEP_RECORDS = "version 2 of the step record"
 
 
 def is_supported(version: str) -> bool:
@@ -35,19 +39,25 @@ def is_supported(version: str) -> bool:
     return _release_of(version) >= _OLDEST_SUPPORTED
 
 
+@lru_cache(maxsize=64)
 def is_current(version: str) -> bool:
     return _release_of(version) >= _CURRENT
 
 
 def why_refused(version: str) -> str:
     """Return the end of the message about a refused node, like `UNSUPPORTED_RELEASE`."""
-    return _LACKS_MAILBOXES if is_supported(version) else UNSUPPORTED_RELEASE
+    return _WOULD_LOSE_DATA if is_supported(version) else UNSUPPORTED_RELEASE
 
 
 def lacking(feature: Feature, members: Iterable[MemberInfo]) -> str:
     """Return why these members cannot use a feature yet, with the remedy, or "" if all of them support it."""
     old = sorted(member.name for member in members if not is_current(member.version))
     return f"{feature.value} needs zhero 0.6.0 on every member: upgrade {', '.join(old)} first" if old else ""
+
+
+def needs_current(record: JobRecord) -> bool:
+    """Return whether the previous release would lose a part of a job."""
+    return bool(record.mailbox.size) or record.checkpoint.startswith(STEP_RECORD_PREFIX)
 
 
 def _release_of(version: str) -> tuple[int, int]:

@@ -13,7 +13,17 @@ from zhero.core.schema.gossip import MemberUpdates, SyncMembers
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from zhero.core.schema.messages import Frame, Message, Rejected
-from zhero.core.schema.requests import Hello, Leave, LeaveResult, Refused, Welcome
+from zhero.core.schema.requests import (
+    ActionResult,
+    Hello,
+    Leave,
+    LeaveResult,
+    Refusal,
+    Refused,
+    SaveCheckpoint,
+    Welcome,
+)
+from zhero.core.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX
 from zhero.views.log import UNTRUSTED_MAX_LENGTH
 
 
@@ -157,3 +167,31 @@ def test_outdated_client_is_rejected(hello: Hello) -> None:
 def test_supported_client_is_welcomed(release: str) -> None:
     peer = form_cluster("a").peers["a"]
     assert [type(reply) for reply in replies_to(peer, OLD.member, Hello(True, release))] == [Welcome]
+
+
+def start_job() -> tuple[Peer, partial[SaveCheckpoint]]:
+    peer = form_cluster("a", run_duration_ms=None).peers["a"]
+    (job,) = peer.put("t")
+    peer.cluster.until(lambda: bool(peer.runs), 1_000)
+    return peer, partial(SaveCheckpoint, job, offset=0)
+
+
+def join_previous_release(peer: Peer) -> None:
+    old = update_of("old", "0.5.0.dev0", join_number=0)
+    receive(peer, old.member.incarnation, SyncMembers([old], wants_reply=True))
+
+
+@pytest.mark.parametrize(("prefix", "members"), [(OLD_STEP_RECORD_PREFIX, ["a", "old"]), (STEP_RECORD_PREFIX, ["a"])])
+def test_new_step_record_keeps_the_previous_release_out(prefix: bytes, members: list[str]) -> None:
+    peer, save = start_job()
+    assert peer.ask_and_wait(save(prefix)) == ActionResult(True)
+    join_previous_release(peer)
+    assert peer.member_names == members
+
+
+def test_new_step_record_is_refused_once_the_previous_release_has_joined() -> None:
+    peer, save = start_job()
+    join_previous_release(peer)
+    answer = peer.ask_and_wait(save(STEP_RECORD_PREFIX))
+    assert isinstance(answer, Refused)
+    assert answer.reason is Refusal.NOT_UPGRADED
