@@ -1,6 +1,9 @@
 """Tasks that wait in memory, on the event loop, in a thread and in a child process."""
 
 import asyncio
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 import zhero
 
@@ -54,6 +57,32 @@ async def in_own_thread(seconds: float = 0):
 @zhero.task
 async def quick():
     return "done"
+
+
+@zhero.task
+async def parent_on_loop(levels: int):
+    return await in_memory(parent_on_loop.invoke(levels - 1) if levels else quick.invoke())
+
+
+def invoke_in_memory(task, levels):
+    with tempfile.TemporaryDirectory():
+        return task.invoke_sync(levels - 1) if levels else quick.invoke_sync()
+
+
+@zhero.task
+def parent_in_thread(levels: int):
+    return invoke_in_memory(parent_in_thread, levels)
+
+
+@zhero.task
+def parent_with_pool(levels: int):
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(copy_context().run, invoke_in_memory, parent_with_pool, levels).result()
+
+
+@zhero.task(executor="process")
+def parent_in_child(levels: int):
+    return invoke_in_memory(parent_in_child, levels)
 
 
 async def waits_in_memory(job):

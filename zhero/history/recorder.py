@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from ..core.ports.history import HistoryPort
 from ..core.rules.search import is_suspension
-from ..core.schema.ids import JobId
+from ..core.schema.ids import JobId, is_child_key
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.stored_output import without_output
 from ..core.schema.values import Outcome, RunReport, Status
@@ -82,9 +82,8 @@ class Recorder:
                 lines = [secrets.redact(line, "end" if len(line) >= LOG_LINE_MAX_LENGTH else "") for line in lines]
             size_bytes += sum(map(len, lines)) + 16 * len(children)
         # A scheduled run must not be lost among the other jobs of a flood, because it is the schedule's last run.
-        is_routine = (
-            is_success and size_bytes <= ROUTINE_MAX_BYTES and not (run.number or (header.key and header.carried))
-        )
+        is_scheduled = run.number or (header.key and header.carried and not is_child_key(header.key))
+        is_routine = is_success and size_bytes <= ROUTINE_MAX_BYTES and not is_scheduled
         if is_routine and not buffer.routine_allowance:
             buffer.dropped_count += 1
             return

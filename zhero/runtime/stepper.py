@@ -21,6 +21,7 @@ from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, S
 from ..core.schema.events import EngineEvent, TaskPaused
 from ..core.schema.messages import Frame
 from ..core.schema.requests import Accepted, Call, Enqueue, Leave, LeaveResult
+from ..core.schema.waits import FullTasks
 from .alarm import Alarm
 from .callers import Callers
 from .clock import Clock
@@ -81,6 +82,7 @@ class Stepper:
         self._step_handle: asyncio.Handle | None = None
         self._is_idle = False  # the engine has no pending calls, and no effect is being applied
         self._capacities: list[tuple[str, int, int]] = []
+        self._full_tasks: FullTasks = {}
         self._unwritten: list[Persist] = []
         self._slowness, self._cpu_usage = Slowness(), CpuUsage()
         self._task_on_loop = ""  # the task that the heartbeat thread has last seen running on the loop
@@ -101,6 +103,7 @@ class Stepper:
         )
         self.executor.runner.may_start = engine.executor.may_start
         self.executor.is_paused = engine.executor.is_paused
+        self.executor.may_return_full = engine.executor.may_return_full
         self.executor.runner.must_wait = lambda header: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.threads.clearance.must_wait = lambda: engine.executor.must_delay_starts(clock.now_ms())
         self.executor.runner.stopper.is_development = setup.limits.is_development
@@ -270,6 +273,9 @@ class Stepper:
             effects += engine.executor.handle_progress(reports.take_progress(), now_ms, more=True)
             if pools.waiting_count:  # A wait in memory can change `awaiting_count` without changing a capacity.
                 self._capacities = []
+        if (full_tasks := self.executor.memory_waits.full_tasks) != self._full_tasks:  # before the jobs are returned
+            self._full_tasks = full_tasks
+            effects += engine.executor.set_full_tasks(full_tasks, now_ms, more=True)
         if reports.returned:
             effects += self._return_jobs(more=True)
         if reports.finished:

@@ -27,7 +27,7 @@ from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import NO_JOB, JobId, keyed_id, step_id
-from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
+from ..core.schema.payloads import DEPTH_HEADER, NO_PARAMS, CarriedHeaders, context_headers, depth_of
 from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
@@ -325,6 +325,8 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
         call.parent = prepared.parent
+    if prepared.parent and running is not None:
+        call.carried = (*call.carried, (DEPTH_HEADER, str(depth_of(running.run.header.carried) + 1)))
     return call
 
 

@@ -64,6 +64,10 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "no_version": ("no_node", "no node runs the version of the task {task} that the job needs"),
     "no_queue": ("no_node", "no node that has the task {task} serves the queue {queue}"),
     "no_slot": ("no_slot", "no node that can run it has a free slot"),
+    "waits_in_memory": (
+        "no_slot",
+        "too many jobs wait in memory on each node that can run it, including jobs of the task {task}",
+    ),
     "unresponsive": ("no_node", "the nodes that can run it do not respond: see `zhero status`"),
     "busy_or_unresponsive": (
         "no_slot",

@@ -495,7 +495,7 @@ MESSAGES: list[Message] = [
     ReportsAcked(SHARD_ID, [JOB]),
     RecallJobs(SHARD_ID, [JOB]),
     CannotStop(SHARD_ID, JOB),
-    WindowUpdate(3, "", 9),
+    WindowUpdate(3, "", 9, [("publish", 1)]),
     NoWork(),
     WorkAvailable(),
     CheckAssignments(SHARD_ID, [JOB], 41),

@@ -1,7 +1,6 @@
 """Tests of jobs that cannot be suspended, and wait in memory."""
 
 import asyncio
-import logging
 from contextlib import suppress
 from datetime import UTC, datetime
 
@@ -195,14 +194,110 @@ async def test_view_shows_the_wait_beside_the_progress(progress):
         await job.cancel()
 
 
-async def test_jobs_beyond_the_bound_keep_their_slots(monkeypatch, caplog):
-    monkeypatch.setattr(memory_waits, "COROUTINES_MAX_COUNT", 1)
-    caplog.set_level(logging.INFO, "zhero")
-    async with TestNode([app.on_loop], workers=2) as node:
-        jobs = [await app.on_loop.enqueue(DAY) for _ in range(4)]
+@pytest.fixture
+def bounds_of_two(monkeypatch):
+    for kind in ("COROUTINES", "THREADS", "CHILDREN"):
+        monkeypatch.setattr(memory_waits, f"{kind}_MAX_COUNT", 2)
+
+
+async def waiting_among(jobs):
+    return [job for job in jobs if await waits_in_memory(job)]
+
+
+@pytest.mark.usefixtures("bounds_of_two")
+@pytest.mark.parametrize(
+    "task", [app.on_loop, app.in_thread, pytest.param(app.in_child, marks=pytest.mark.release)], ids=lambda it: it.name
+)
+async def test_node_at_the_bound_starts_only_other_tasks_until_there_is_room(task, caplog):
+    async with TestNode([task, quick], workers=1) as node:
+        jobs = [await task.enqueue() for _ in range(5)]
         await node.advance()
-        assert [await waits_in_memory(job) for job in jobs] == [True, True, True, False]
-    assert caplog.text.count("keep their worker slots") == caplog.text.count("because poll_status awaits") == 1
+        assert await waiting_among(jobs) == jobs[:2]
+        assert "too many jobs wait in memory" in (await jobs[2].view()).reason.text
+        assert await (await quick.enqueue()).result(timeout=10) == "done"
+        await jobs[1].cancel()
+        await node.advance()
+        assert await waiting_among(jobs) == [jobs[0], jobs[2]]
+        for job in (jobs[0], *jobs[2:]):
+            await approval.send(job.id, 7)
+            assert await job.result(timeout=30) == [7, 1, 1]
+    assert caplog.text.count(f"starts no further job of the task {task.name}") == 1
+
+
+@pytest.mark.usefixtures("bounds_of_two")
+async def test_prefetched_jobs_return_in_order_at_the_bound():
+    started = []
+
+    @zhero.task
+    async def confirm(number: int):
+        started.append(number)
+        await in_memory(approval.receive())
+
+    async with TestNode([confirm, quick], workers=1) as node:
+        await quick.enqueue_many([{}] * 200)  # The pool prefetches after many short jobs.
+        await node.advance()
+        jobs = await confirm.enqueue_many({"number": number} for number in range(6))
+        for number, job in enumerate(jobs):
+            await node.advance()
+            assert started == [*range(6)][: number + 2]
+            await approval.send(job.id, 7)
+
+
+@pytest.mark.usefixtures("bounds_of_two")
+@pytest.mark.parametrize(
+    "task",
+    [
+        app.parent_on_loop,
+        app.parent_in_thread,
+        app.parent_with_pool,
+        pytest.param(app.parent_in_child, marks=pytest.mark.release),
+    ],
+    ids=lambda task: task.name,
+)
+@pytest.mark.parametrize("levels", [0, 2], ids=["other task", "own task"])
+async def test_parents_beyond_the_bound_get_their_children(task, levels):
+    async with TestNode([task, quick], workers=1):
+        jobs = [await task.enqueue(levels) for _ in range(3)]
+        assert [await job.result(timeout=60) for job in jobs] == ["done"] * 3
+
+
+@pytest.mark.usefixtures("bounds_of_two")
+async def test_suspended_descendant_continues_at_the_bound():
+    @zhero.task
+    async def top(is_root: bool):
+        if is_root:
+            return await in_memory(middle.invoke())
+        await zhero.sleep(DAY)
+        return zhero.current().attempt, zhero.current().headers
+
+    @zhero.task
+    async def middle():
+        return await top.invoke(False)
+
+    async with TestNode([top, middle], workers=1) as node:
+        jobs = [await top.enqueue(True) for _ in range(3)]
+        await node.advance(3 * DAY)
+        assert [await job.result(timeout=10) for job in jobs] == [(2, {})] * 3
+
+
+@pytest.mark.usefixtures("bounds_of_two")
+async def test_bound_applies_to_the_children_of_one_parent():
+    started = []
+
+    @zhero.task
+    async def child(number: int):
+        started.append(number)
+        await in_memory(zhero.sleep(DAY))
+
+    async def job():
+        await asyncio.gather(*map(child.invoke, range(5)))
+
+    async with TestNode([job_task(job), child], workers=1) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        assert len(started) == 2
+        await node.advance(4 * DAY)
+        await handle.result(timeout=10)
 
 
 async def test_job_is_suspended_once_the_obstacle_has_gone():

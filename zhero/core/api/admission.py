@@ -170,7 +170,7 @@ class Admission:
             return True
         if call.function in ("", spec.function):
             return False
-        return not self._member_list.members_for((call.task, call.definition or call.function, ""))
+        return not self._member_list.members_for((call.task, call.definition or call.function, "", 0))
 
     def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
         """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""

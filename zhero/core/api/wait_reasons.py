@@ -85,7 +85,7 @@ class WaitExplainer:
         return [member for member in self._member_list if work in member.eligible_work and member.has_workers]
 
     def _missing_worker(self, work: WorkKey) -> Wait | None:
-        task, _, queue = work
+        task, _, queue, _ = work
         if task.startswith(TAKE_TASK_PREFIX) or self._workers(work):  # A permit request needs no worker.
             return None
         if not (members := self._member_list.members_for(work)):
@@ -98,6 +98,8 @@ class WaitExplainer:
     def _no_slot(self, work: WorkKey) -> Wait:
         """Return why no worker takes these jobs. One that does not respond takes none, even if its slots are free."""
         workers = self._workers(work)
+        if workers and all(member.is_full_for(work) for member in workers):
+            return Wait("waits_in_memory")
         frozen = [item for item in workers if item.state is MemberState.SUSPECT or item.is_lagging or item.is_silent]
         if not frozen:
             return Wait("no_slot")

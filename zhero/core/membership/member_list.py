@@ -25,6 +25,7 @@ from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.values import Header, Pause, TaskSpec, WorkKey
+from ..schema.waits import FullTasks, is_full
 from .losses import LossList
 from .overrides import Overrides
 from .pauses import Pauses
@@ -125,6 +126,7 @@ class Member:
         shards: The member's shards at its last heartbeat.
         is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
         directory_id, is_slow, slow_task, is_cold: See `Heartbeat`.
+        full_tasks: See `FullTasks`. Another member reports them only after it has got such a job from this node.
     """
 
     info: MemberInfo
@@ -164,6 +166,7 @@ class Member:
     is_slow: bool = False
     slow_task: str = ""
     is_cold: bool = True
+    full_tasks: FullTasks = field(default_factory=dict[str, int])
 
     def __post_init__(self) -> None:
         self.set_pools([ANY_QUEUE])
@@ -190,6 +193,10 @@ class Member:
     def serves(self, queue: str) -> bool:
         """Return whether the member has a pool for the jobs of `queue`."""
         return queue in self.pools or ANY_QUEUE in self.pools or queue == ANY_QUEUE
+
+    def is_full_for(self, work: WorkKey) -> bool:
+        """Return whether the member starts none of these jobs, because too many jobs wait in memory there."""
+        return is_full(self.full_tasks, work[0], work[3])
 
     def pool_for(self, queue: str) -> SlotPool:
         """Return the pool for the jobs of `queue`, or the first pool if the member does not serve that queue."""
@@ -321,7 +328,7 @@ class MemberList:
 
     def cannot_restart(self, header: Header) -> bool:
         """Return whether an interruption would end a job for good that this node has started."""
-        spec = self.local.spec_for((header.task, header.definition, header.queue))
+        spec = self.local.spec_for((header.task, header.definition, header.queue, 0))
         return header.scope == "any" and (header.once or (spec is not None and not spec.interruptible))
 
     def may_start_here(self, header: Header, *, stops_soon: bool = False, has_steps: bool = False) -> bool:
@@ -332,7 +339,7 @@ class MemberList:
         """
         once = header.once or has_steps
         return (self.shutdown.stage is Stage.RUNNING and not stops_soon) or self.may_start(
-            self.local, (header.task, header.definition, header.queue), once=once, stops_soon=stops_soon
+            self.local, (header.task, header.definition, header.queue, 0), once=once, stops_soon=stops_soon
         )
 
     def get_by_node(self, node: NodeId) -> Member | None:
@@ -426,6 +433,10 @@ class MemberList:
         for name, pool in member.pools.items():
             has_changed, pool.slots = has_changed or pool.slots != by_name[name], by_name[name]
         return has_changed
+
+    def set_full_tasks(self, member: Member, full_tasks: FullTasks) -> None:
+        member.full_tasks = full_tasks
+        self.clear_matches()
 
     @property
     def awaits_task_tables(self) -> bool:
@@ -540,7 +551,7 @@ class MemberList:
         if not member.serves(queue):
             return
         member.eligible_work.add(work)
-        if self.may_start(member, work):
+        if self.may_start(member, work) and not member.is_full_for(work):
             for pool in member.pool_list if queue == ANY_QUEUE else [member.pool_for(queue)]:
                 pool.eligible_work.add(work)
 
@@ -670,6 +681,8 @@ class MemberList:
             pool.set_incarnation(local.incarnation)
         self.members = {local.incarnation: local, **self.members}
         self._incarnation_by_node[node] = local.incarnation
+        for member in self.others:  # A worker sends no updates to the new incarnation.
+            self.set_full_tasks(member, {})
         self._rebuild_caches()
 
     def check(self) -> None:

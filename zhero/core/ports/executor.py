@@ -5,10 +5,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from ..components import Components
 from ..rounds import Rounds
 from ..rules.policies import Policies
+from ..rules.releases import Feature
 from ..schema.effects import Effect
 from ..schema.ids import JobId
 from ..schema.queues import ANY_QUEUE
 from ..schema.values import ProgressReport, Run, RunReport
+from ..schema.waits import FullTasks
 
 
 class ExecutorPort:
@@ -53,6 +55,14 @@ class ExecutorPort:
         if local.has_workers != had_workers:
             self._parts.members.clear_matches()
             self._parts.effects.pending_work.cluster = True
+
+    def set_full_tasks(self, full_tasks: FullTasks, now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Set the tasks of which the executor starts no further job. It returns those that it still gets."""
+        return self._rounds.job_input(now_ms, more, self._parts.worker.capacity.set_full_tasks, full_tasks)
+
+    def may_return_full(self) -> bool:
+        """Return whether every primary keeps the returned jobs of a full task, instead of assigning them again."""
+        return not self._parts.members.lacking(Feature.FULL_TASKS)
 
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the executor has started these jobs."""

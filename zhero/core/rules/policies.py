@@ -9,6 +9,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from ..schema.constraints import LimitSpec, UniqueRule
+from ..schema.payloads import depth_of
 from ..schema.queues import DEFAULT_QUEUE
 from ..schema.values import FailureHandler, Header, WorkKey
 
@@ -53,10 +54,10 @@ def priority_of(header: Header, policies: Policies) -> int:
 
 
 def work_of(header: Header, policies: Policies) -> WorkKey:
-    """Return a job's task, code version and queue. Unless the caller chose it, the queue is that of the task."""
+    """Return a job's task, code version, queue and depth. Unless the caller chose a queue, it is that of the task."""
     task = header.task
     queue = header.queue if header.has_own_queue or task not in policies else policies[task].queue
-    return task, header.definition or header.function, queue
+    return task, header.definition or header.function, queue, depth_of(header.carried) if header.key else 0
 
 
 def limits_of(header: Header, policies: Policies) -> tuple[LimitSpec, ...]:

@@ -29,6 +29,7 @@ class Feature(Enum):
     """A message or format that is new in this release. Its value describes it in an error."""
 
     EQUAL_KEYS = "one key for all equal values"
+    FULL_TASKS = "a worker that takes no further jobs of a task"
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
     MAILBOXES = "a job's mailbox"
     STEP_RECORDS = "version 2 of the step record"

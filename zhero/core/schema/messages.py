@@ -288,11 +288,13 @@ class WindowUpdate:
             worker can run at once.
         offered_total: If the message offers free slots, the number of slots that the pool has ever offered to this
             primary. Otherwise 0.
+        full_tasks: If not None, the message only replaces the worker's `FullTasks`, and leaves the window as it is.
     """
 
     window: int | None
     pool: str = ""
     offered_total: int = 0
+    full_tasks: list[tuple[str, int]] | None = None
 
 
 @dataclass(slots=True)

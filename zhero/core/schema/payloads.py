@@ -11,6 +11,8 @@ INTERNAL_HEADER_PREFIX = "zhero-"
 """The prefix of the names of the carried headers that zhero itself uses."""
 CARRY_HEADER = "zhero-carry"
 """The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
+DEPTH_HEADER = "zhero-depth"
+"""The header of a child job with its *depth*: the number of its ancestors."""
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"
@@ -18,6 +20,7 @@ NO_PARAMS = b"\x80"
 
 
 _PARAMS = itemgetter(1)
+_DEPTH_MAX_LENGTH = 9
 _TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "sentry-monitor")
 
 
@@ -29,6 +32,12 @@ def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
 def carried_size(carried: CarriedHeaders) -> int:
     """Return the total size in bytes of a job's name-value headers, such as a trace context."""
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])
+
+
+def depth_of(carried: CarriedHeaders) -> int:
+    """Return the depth in a job's headers, which is 0 unless the job is a child."""
+    text = dict(carried).get(DEPTH_HEADER, "")
+    return int(text) if text.isdecimal() and len(text) <= _DEPTH_MAX_LENGTH else 0
 
 
 def context_headers(headers: Iterable[tuple[str, str]]) -> CarriedHeaders:

@@ -26,8 +26,8 @@ from .workflows import StepSpec
 
 Scope = Literal["any", "all"]
 
-WorkKey = tuple[str, str, str]
-"""The task name, code version and queue of a job, which determine the workers that can run it.
+WorkKey = tuple[str, str, str, int]
+"""The task name, code version, queue and depth of a job, which determine the workers that can run it.
 
 `definitions.py` describes the code version. If the version is empty, a worker with any version of the task can run the
 job.

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
 from .constraints import LimitSpec
 from .ids import NO_JOB, JobId
 from .overrides import LimitOverride
+
+FullTasks = Mapping[str, int]
+"""The tasks of which a node starts no further job, because their jobs wait in memory there and have reached a bound.
+
+Each task has the greatest depth of its waiting jobs. A deeper job still starts, because they may be waiting for it.
+So the descendants of the deepest waiting job in the cluster can always run.
+"""
+
+
+def is_full(full_tasks: FullTasks, task: str, depth: int) -> bool:
+    """Return whether a job must not start on the node that has these full tasks."""
+    return depth <= full_tasks.get(task, -1)
 
 
 class Blocker(Enum):

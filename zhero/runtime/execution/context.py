@@ -27,7 +27,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.ids import JobId, display_id
-from ...core.schema.payloads import CARRY_HEADER
+from ...core.schema.payloads import CARRY_HEADER, DEPTH_HEADER
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
@@ -171,6 +171,7 @@ class WaitRequest(NamedTuple):
     Attributes:
         branch_count: The number of the job's branches that wait. Each of them sends this request.
         is_dormant: Whether the job is known to run no code until a durable wait ends.
+        has_connection: Whether the job keeps a connection of SQLAlchemy.
     """
 
     text: str
@@ -179,6 +180,7 @@ class WaitRequest(NamedTuple):
     is_for_message: bool
     branch_count: int
     is_dormant: bool = False
+    has_connection: bool = False
 
 
 class WaitReply(NamedTuple):
@@ -289,7 +291,7 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER, CARRY_HEADER
+        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER, CARRY_HEADER, DEPTH_HEADER
         return {name: value for name, value in self._running.run.header.carried if name not in hidden}
 
     @property

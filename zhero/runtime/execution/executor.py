@@ -19,7 +19,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -27,8 +27,10 @@ from ...channel import channel_of
 from ...concurrency.background import BackgroundTasks
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
+from ...core.schema.payloads import depth_of
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
+from ...core.schema.waits import is_full
 from .batches import Batches, key_of_item
 from .caller_thread import CallerThread
 from .context import ON_OUTPUT, ON_PROGRESS, ON_SAVE, ON_TIMEOUT, ON_WAIT, RunningJob, pending_save
@@ -45,6 +47,8 @@ from .slots import ActiveRun, SlotPools, Slots, describe_job
 from .thread_jobs import ThreadJobs
 from .worker import Worker
 
+FULL_DELAY_MS = 1_000
+"""The delay of a job of a full task while a member has zhero 0.5.0, which would assign the job again at once."""
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 
 
@@ -88,7 +92,11 @@ class Executor:
         self.threads = ThreadJobs(self.runner, self.active, self.pools.lock, self._workers)
         self.runner.stopper.abandon_thread = self.threads.abandon
         self.waits = JobWaits(self.pools)
-        self.memory_waits = MemoryWaits(self.runner, self.threads, self.reports, self.waits.resumptions, logger)
+        self.memory_waits = MemoryWaits(
+            self.runner, self.threads, self.reports, self.waits.resumptions, self._on_full_tasks_changed, logger
+        )
+        self.may_return_full: Callable[[], bool] = lambda: True
+        self._wake = wake
         self.is_paused: Callable[[Run], bool] = lambda run: False
         self._handlers = handlers
         self.runner.context.run(ON_PROGRESS.set, self.reports.add_progress)
@@ -124,7 +132,31 @@ class Executor:
         """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""
         if self.runner.drain is not None:
             runs = self._postpone_long_runs(runs, self.runner.drain)
+        if self.memory_waits.full_tasks:
+            runs = self._return_full(runs)
         return self.pools.add(self._collect_items(runs))
+
+    def _return_full(self, runs: Iterable[Run]) -> list[Run]:
+        """Give back the jobs of the full tasks, and return the other jobs."""
+        others: list[Run] = []
+        for run in runs:
+            if not is_full(self.memory_waits.full_tasks, run.header.task, depth_of(run.header.carried)):
+                others.append(run)
+                continue
+            self.pools.by_name[run.pool].start_by.pop(run.job, None)
+            if self.may_return_full():
+                self.reports.add_returned(run)
+            else:
+                self.reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=FULL_DELAY_MS))
+        return others
+
+    def _on_full_tasks_changed(self) -> None:
+        with self.pools.lock:
+            for slots in self.pools.by_name.values():
+                others = self._return_full(slots.queue)
+                slots.queue.clear()
+                slots.queue.extend(others)
+        self._wake()
 
     def _collect_items(self, runs: list[Run]) -> list[Run]:
         """Pass the jobs of batch tasks to `batches`, and return the other jobs."""

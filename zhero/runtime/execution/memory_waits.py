@@ -3,6 +3,9 @@
 Such a job releases its slot, its timeout is paused, and its primary shows what it waits for. Each of its waiting
 branches sends a `WaitRequest`, and blocks until the executor replies. The branch then *checks* whether its wait is over
 or the job can be suspended, and otherwise repeats the request. The executor thus sets the pace of all checks.
+
+When the waiting jobs of one kind reach their bound, their tasks are *full*: the node starts no further job of them.
+The jobs that are running by then can still begin to wait, so a bound can be exceeded by the number of slots.
 """
 
 import asyncio
@@ -10,13 +13,16 @@ import concurrent.futures
 import logging
 import math
 import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 from ...concurrency.background import BackgroundTasks, call_on_loop
 from ...concurrency.blocking import running_loop
 from ...core.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
-from ...core.schema.values import Status
-from ...core.schema.waits import MemoryWait
+from ...core.schema.payloads import depth_of
+from ...core.schema.values import Run, Status
+from ...core.schema.waits import FullTasks, MemoryWait
 from ...diagnostics.logger import printable
 from ...errors import NotRunning
 from .context import RunningJob, WaitReply, WaitRequest, pending_reply
@@ -27,11 +33,13 @@ from .slots import ActiveRun, describe_job
 from .thread_jobs import ThreadJobs
 
 COROUTINES_MAX_COUNT = 500
-"""The maximum number of coroutines on one node that wait in memory without a slot. Further ones keep their slots."""
+"""The number of coroutines that wait in memory on one node, from which their tasks are full."""
 THREADS_MAX_COUNT = 32
-"""Like `COROUTINES_MAX_COUNT`, for jobs in threads and for coroutines that keep a database connection."""
+"""Like `COROUTINES_MAX_COUNT`, for jobs in threads and for coroutines that keep the thread of a Django connection."""
 CHILDREN_MAX_COUNT = 8
 """Like `COROUTINES_MAX_COUNT`, for jobs in child processes."""
+CONNECTIONS_MAX_COUNT = 4
+"""Like `COROUTINES_MAX_COUNT`, for jobs that keep a connection of SQLAlchemy, whose default pool has 15."""
 CHECK_MIN_S = 0.02
 CHECK_MAX_S = 1.0
 """The interval between the checks of a job grows to this value, unless `CHECK_RATE` requires a longer one."""
@@ -43,6 +51,11 @@ HARMLESS_AFTER_S = 900.0
 """The time after which a wait is harmless to the node even if the job is not dormant, as with a heartbeat."""
 
 _LEAVE_NOW = WaitReply(leave_for_ms=0)
+
+
+class _Bound(NamedTuple):
+    subject: str
+    max_count: int
 
 
 class _Waiter:
@@ -57,7 +70,7 @@ class _Waiter:
         self.active = active
         self.request = request
         self.began_at = self.counted_at = time.monotonic()
-        self.has_released = self.is_resuming = self.is_harmless = False
+        self.is_resuming = self.is_harmless = False
         self.replies: list[concurrent.futures.Future[WaitReply]] = []
         self.timer: asyncio.TimerHandle | None = None
 
@@ -84,7 +97,11 @@ class _Waiter:
 
 
 class MemoryWaits:
-    """The jobs of one executor that wait in memory. `resumptions` runs the asyncio tasks that acquire their slots."""
+    """The jobs of one executor that wait in memory. `resumptions` runs the asyncio tasks that acquire their slots.
+
+    Attributes:
+        full_tasks: Each change replaces this mapping, and then calls `on_full_tasks_changed`.
+    """
 
     def __init__(
         self,
@@ -92,8 +109,11 @@ class MemoryWaits:
         threads: ThreadJobs,
         reports: Reports,
         resumptions: BackgroundTasks,
+        on_full_tasks_changed: Callable[[], None],
         logger: logging.Logger,
     ) -> None:
+        self.full_tasks: FullTasks = {}
+        self._on_full_tasks_changed = on_full_tasks_changed
         self._loop = asyncio.get_running_loop()
         self._runner = runner
         self._threads = threads
@@ -102,7 +122,7 @@ class MemoryWaits:
         self._log = logger
         self._waiters: dict[ActiveRun, _Waiter] = {}
         self._lasting: dict[str, str] = {}  # the latest lasting obstacle of each task
-        self._full_modes: set[str] = set()  # those whose bound has been logged
+        self._logged_full: set[str] = set()
         self._stop_at: float | None = None
         self._is_closed = False
 
@@ -138,6 +158,8 @@ class MemoryWaits:
         waiter = self._waiters[active] = _Waiter(active, request)
         self._runner.stopper.pause_timeout(active)
         self._reports.add_wait(active, _describe(waiter))
+        self._update_full_tasks()  # before the next job gets the slot
+        active.slots.begin_wait(active)
         return waiter
 
     def _wait(self, waiter: _Waiter, request: WaitRequest, future: concurrent.futures.Future[WaitReply]) -> None:
@@ -147,29 +169,34 @@ class MemoryWaits:
         if (request, is_harmless) != (waiter.request, waiter.is_harmless):
             waiter.request, waiter.is_harmless = request, is_harmless
             self._reports.add_wait(active, _describe(waiter))
+            self._update_full_tasks()
         if waiter.timer is not None:  # Another branch of the job has set it.
             return
-        if not waiter.has_released and self._has_room_for(active):
-            waiter.has_released = True
-            active.slots.begin_wait(active)
         delay_s = max(CHECK_MIN_S, min(self._interval_s(waiter), waiter.remaining_s()))
         waiter.timer = self._loop.call_later(delay_s, self._check, waiter)
 
-    def _has_room_for(self, active: ActiveRun) -> bool:
-        mode = _counted_mode(active)
-        max_count = {"async": COROUTINES_MAX_COUNT, "thread": THREADS_MAX_COUNT, "process": CHILDREN_MAX_COUNT}[mode]
-        if sum([item.has_released and _counted_mode(item.active) == mode for item in self._unfinished()]) < max_count:
-            return True
-        if mode not in self._full_modes:
-            self._full_modes.add(mode)
-            self._log.warning(
-                "! %d %s jobs wait in memory, so %s and further ones keep their worker slots while they wait. "
-                "`zhero job ID` shows why a job cannot be suspended",
-                max_count,
-                mode,
-                describe_job(active.run),
-            )
-        return False
+    def _update_full_tasks(self) -> None:
+        groups: dict[_Bound, list[Run]] = {}
+        for waiter in self._waiters.values():
+            for bound in _bounds_of(waiter):
+                groups.setdefault(bound, []).append(waiter.active.run)
+        full_tasks: dict[str, int] = {}
+        for bound, runs in groups.items():
+            for run in runs if len(runs) >= bound.max_count else ():
+                task = run.header.task
+                full_tasks[task] = max(full_tasks.get(task, 0), depth_of(run.header.carried))
+                if task not in self._logged_full:
+                    self._logged_full.add(task)
+                    self._log.warning(
+                        "! %d %s wait in memory, so this node starts no further job of the task %s until there is "
+                        "room. `zhero job ID` shows why a job cannot be suspended. This is logged once for each task",
+                        len(runs),
+                        bound.subject,
+                        printable(task),
+                    )
+        if full_tasks != self.full_tasks:
+            self.full_tasks = full_tasks
+            self._on_full_tasks_changed()
 
     def _interval_s(self, waiter: _Waiter) -> float:
         if self._stop_at is not None and self._leave_for_ms(waiter) is not None:
@@ -228,10 +255,7 @@ class MemoryWaits:
         waiter.reply()
         waiter.replies.append(future)
         waiter.is_resuming = True
-        if waiter.has_released:
-            self._resumptions.start(active.slots.end_wait(active)).add_done_callback(lambda _: self.end(active))
-        else:
-            self.end(active)
+        self._resumptions.start(active.slots.end_wait(active)).add_done_callback(lambda _: self.end(active))
 
     def end(self, active: ActiveRun) -> bool:
         """End the wait of a job that has its slot again or must stop. Return False if the job does not wait."""
@@ -241,6 +265,8 @@ class MemoryWaits:
             if not (active.is_finished or self._is_closed):
                 self._reports.add_wait(active, None)
             waiter.reply()
+            if self.full_tasks and not self._is_closed:
+                self._update_full_tasks()
         return waiter is not None
 
     def stop_within(self, drain_s: float) -> None:
@@ -271,10 +297,17 @@ class MemoryWaits:
         return min(filter(None, [waiter.request.until_ms for waiter in self._unfinished()]), default=None)
 
 
-def _counted_mode(active: ActiveRun) -> str:
-    """Return the mode whose bound applies to a waiting job."""
-    calls = active.sync_calls
-    return "thread" if calls is not None and calls.keeps_connection else active.handler.mode
+def _bounds_of(waiter: _Waiter) -> Iterator[_Bound]:
+    """Yield the bounds towards which a waiting job counts."""
+    mode, calls = waiter.active.handler.mode, waiter.active.sync_calls
+    if mode == "thread" or (calls is not None and calls.keeps_connection):
+        yield _Bound("jobs with a thread", THREADS_MAX_COUNT)
+    elif mode == "process":
+        yield _Bound("jobs in child processes", CHILDREN_MAX_COUNT)
+    else:
+        yield _Bound("coroutines", COROUTINES_MAX_COUNT)
+    if waiter.request.has_connection and mode != "process":  # A child process has its own pool.
+        yield _Bound("jobs with a database connection", CONNECTIONS_MAX_COUNT)
 
 
 def _describe(waiter: _Waiter) -> MemoryWait:

@@ -190,8 +190,8 @@ def test_broadcast_or_ordinary_job_that_is_queued_twice_is_dispatched_once(
 ) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
-    queues.push(Header("b", "any", 0), ("b", "", "default"), ids(8), None)
-    queues.push(Header("p", "all", 0), ("p", "", "default"), ids(9), ME)
+    queues.push(Header("b", "any", 0), ("b", "", "default", 0), ids(8), None)
+    queues.push(Header("p", "all", 0), ("p", "", "default", 0), ids(9), ME)
     queues.push(header, work_of(header, {}), ids(1, 2, 1, 3), target)
     assert sorted(queues.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 

@@ -39,7 +39,7 @@ from zhero.errors import Bug
 ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
 MAIL, CLEAN, TICK = Header("mail"), Header("clean", "all"), Header("tick")
 FAILED, CANCELLED = Outcome(Status.FAILED), Outcome(Status.CANCELLED)
-ALL = {(name, "", "default") for name in ("mail", "clean", "tick")}
+ALL = {(name, "", "default", 0) for name in ("mail", "clean", "tick")}
 A, B, C, D = (JobId(number) for number in range(1, 5))
 
 
@@ -203,7 +203,7 @@ def test_cancelled_job_is_not_dispatched() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(Done([A], [CANCELLED], 5))
-    assert shard.queue.waiting_work() == {("mail", "", "default"): 1}
+    assert shard.queue.waiting_work() == {("mail", "", "default", 0): 1}
     assert shard.queue.take(9, ME, ALL) == [B]
     shard.apply(Assigned([B], ME))
     assert shard.queue.waiting_work() == {}
@@ -256,8 +256,8 @@ def test_jobs_due_together_keep_their_order() -> None:
     shard.apply(put(D, due_at_ms=5))
     shard.apply(Due([A, C, B, D]))
     assert shard.jobs.count(JobState.READY) == 4
-    assert shard.queue.take(9, ME, {("mail", "", "default")}) == [A, B, D]
-    assert shard.queue.take(9, ME, {("other", "", "default")}) == [C]
+    assert shard.queue.take(9, ME, {("mail", "", "default", 0)}) == [A, B, D]
+    assert shard.queue.take(9, ME, {("other", "", "default", 0)}) == [C]
 
 
 # --- finished jobs ----------------------------------------------------------------------------------------------------

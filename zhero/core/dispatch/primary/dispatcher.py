@@ -39,7 +39,7 @@ from ...codec import ReadParam
 from ...effect_buffer import EffectBuffer
 from ...jobs.limiter import Limiter
 from ...jobs.permits import PermitPool
-from ...limits import LARGE_BYTES
+from ...limits import LARGE_BYTES, TASKS_MAX_COUNT
 from ...membership.member_list import Member, MemberList, SlotPool, WorkerKey
 from ...membership.shutdown import SERVING_STAGES
 from ...readiness import Readiness
@@ -136,11 +136,15 @@ class Dispatcher:
     # --- updates about workers ----------------------------------------------------------------------------------------
 
     def handle_window_update(self, sender: Incarnation, message: WindowUpdate) -> None:
+        self._pending_work.dispatch = True
+        if message.full_tasks is not None:
+            full_tasks = dict(message.full_tasks[:TASKS_MAX_COUNT])
+            self._member_list.set_full_tasks(self._member_list.members[sender], full_tasks)
+            return
         worker_state = self._workers[self._key_of(sender, message.pool)]
         worker_state.window, worker_state.is_notified = message.window, False
         worker_state.has_offered = message.window is not None
         worker_state.offered_total = message.offered_total or worker_state.offered_total
-        self._pending_work.dispatch = True
 
     def update_window(self, sender: Incarnation, pool: str, window: int | None, now_ms: int) -> None:
         """Record how many jobs a worker accepts from this primary at once.
@@ -293,7 +297,8 @@ class Dispatcher:
 
     def _has_worker(self, work: WorkKey) -> bool:
         self._member_list.match_workers({work})
-        return any(work in member.eligible_work and member.has_workers for member in self._member_list)
+        workers = [member for member in self._member_list if work in member.eligible_work and member.has_workers]
+        return not all(member.is_full_for(work) for member in workers)
 
     def _grant_permits(self, now_ms: int) -> None:
         """Finish the permit requests (`Limit.take`) that their limits allow now, without sending them to a worker."""

@@ -75,6 +75,8 @@ class Acceptance:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         self._effects.pacing.must_flush = True  # The jobs may block the event loop.
+        if self._member_list.local.full_tasks:  # before the executor returns such jobs
+            self._capacity.send_full_tasks(sender)
         flow_control = self._capacity.flow_of(message.pool)
         pool = flow_control.pool
         offered_count = flow_control.offered.pop(sender, 0)

@@ -7,6 +7,10 @@ from ....errors import Bug
 from ...effect_buffer import EffectBuffer
 from ...membership.member_list import MemberList, SlotPool
 from ...readiness import Readiness
+from ...rules.releases import Feature, lacking
+from ...schema.members import Incarnation
+from ...schema.messages import WindowUpdate
+from ...schema.waits import FullTasks
 from .assignments import Assignment, Assignments
 from .flow_control import FlowControl
 from .held_items import HeldItems
@@ -28,6 +32,8 @@ class Capacity:
         self._in_flight, self._queued = assignments.in_flight, assignments.queued
         self.flows = {name: FlowControl(pool, member_list, effects) for name, pool in member_list.local.pools.items()}
         self.accepts_jobs = True
+        self._effects = effects
+        self._informed: list[Incarnation] = []  # the primaries that have this node's full tasks
 
     def flow_of(self, pool: str) -> FlowControl:
         """Return the flow control of the slot pool that a primary has named, or of the pool that serves it."""
@@ -80,6 +86,29 @@ class Capacity:
             flow = self.flows[assignment.run.pool]
             flow.add_count(assignment.shard_id.primary, change)
             flow.items.add(assignment.shard_id.primary, (assignment.run,), change)
+
+    def set_full_tasks(self, full_tasks: FullTasks) -> None:
+        """Replace the tasks of which this node starts no further job."""
+        self._member_list.set_full_tasks(self._member_list.local, full_tasks)
+        self._effects.pending_work.dispatch = True
+        informed, self._informed = self._informed, []
+        for primary in informed:
+            self.send_full_tasks(primary)
+
+    def send_full_tasks(self, primary: Incarnation) -> None:
+        """Send the full tasks to a primary, now and at each change until there are none."""
+        member, full_tasks = self._member_list.get(primary), self._member_list.local.full_tasks
+        if member is None or primary in self._informed or lacking(Feature.FULL_TASKS, [member.info]):
+            return
+        self._effects.send_reliable(primary, WindowUpdate(None, full_tasks=[*full_tasks.items()]))
+        if full_tasks:
+            self._informed.append(primary)
+
+    def reset_after_rejoin(self) -> None:
+        """Forget what the primaries know of this node's former incarnation."""
+        self._informed.clear()
+        for flow in self.flows.values():
+            flow.reset_after_rejoin()
 
     def refuse_jobs(self) -> None:
         """Stop accepting jobs and stop offering worker slots to primaries. Call this when the node shuts down."""

@@ -255,8 +255,7 @@ class PrimaryChanges:
             if assignment.shard_id is not None and assignment.shard_id.primary.node != old.node:
                 self._reports.repeat_result(assignment)
         self._rejected.jobs.clear()
-        for flow in self._capacity.flows.values():
-            flow.reset_after_rejoin()
+        self._capacity.reset_after_rejoin()
 
     def _drop_unstarted(self, old: Incarnation) -> dict[ShardId, list[JobId]]:
         """Drop the jobs that must not start after a rejoin, and return those of other nodes by shard.
