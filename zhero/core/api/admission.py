@@ -540,7 +540,7 @@ def check_values(call: Enqueue, spec: TaskSpec | None, limits: Limits) -> Refuse
         text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
         return Refused(Refusal.PARAMS_INVALID, text)
     # A parent finds its children at the owner, which has only the jobs with custom ids.
-    if call.parent and not (call.keyed and is_child_key(call.key)):
+    if call.parent and not (call.keyed and all(map(is_child_key, call.merged.keys if call.merged else [call.key]))):
         return Refused(Refusal.PARAMS_INVALID, "a job with a parent must have the custom id of a child")
     if call.carried and carried_size(call.carried) > CARRIED_MAX_BYTES:
         return Refused(Refusal.TOO_LARGE, f"the job's headers exceed the limit of {CARRIED_MAX_BYTES} bytes")

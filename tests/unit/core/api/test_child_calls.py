@@ -3,7 +3,16 @@
 from tests.support.engine_cluster import form_cluster, owner_of
 from zhero.core.schema.ids import child_key, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, CancelJob, ChildAction, Enqueue, ReadMail, Refusal, TendChildren
+from zhero.core.schema.requests import (
+    Accepted,
+    CancelJob,
+    ChildAction,
+    Enqueue,
+    JobOverrides,
+    ReadMail,
+    Refusal,
+    TendChildren,
+)
 
 
 def test_retry_promises_no_outcome_that_the_parent_already_has() -> None:
@@ -26,3 +35,11 @@ def test_job_with_a_parent_needs_the_id_of_a_child() -> None:
     (parent,), jobs = peer.put("t"), [(keyed_id("t", "other"), NO_PARAMS)]
     for call in (Enqueue("t", jobs, parent=parent), Enqueue("t", jobs, keyed=True, key="other", parent=parent)):
         assert peer.ask_and_wait(call).reason is Refusal.PARAMS_INVALID
+
+
+def test_children_are_accepted_in_a_merged_call() -> None:
+    peer = form_cluster("a", slots=0).peers["a"]
+    (parent,), keys = peer.put("t"), [child_key("parent", bytes([number]) * 8) for number in range(2)]
+    jobs = [(keyed_id("t", key), NO_PARAMS) for key in keys]
+    peer.ask_and_wait(Enqueue("t", jobs, keyed=True, merged=JobOverrides(keys, []), parent=parent))
+    assert all(peer.engine.status.shards.find_job(job) for job, _ in jobs)
