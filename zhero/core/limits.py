@@ -280,6 +280,8 @@ STEPS_MAX_COUNT = 10_000
 
 A step can run one job for each item of a list. This limit also applies to the length of that list.
 """
+ADDED_HEADERS_MAX_BYTES = 1024
+"""The room for the carried headers that a primary adds to those of a call: a salt, and that of a cleanup job."""
 CARRIED_MAX_BYTES = 4 * 1024
 """The maximum total size of the name-value headers, such as a trace context, that are stored with a job."""
 MEMBER_TEXT_MAX_LENGTH = 400

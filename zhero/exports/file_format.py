@@ -34,7 +34,7 @@ from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 4
 """Version 2 adds `called_at_ms`, `never_expires`, `defaults`, step records and messages. Version 3 adds queued
-messages, child jobs, results with output and overrides of limits. Version 4 adds mailboxes and
+messages, child jobs, results with output and overrides of limits. Version 4 adds mailboxes, `call_id` and
 version 2 of the step record."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
@@ -156,7 +156,8 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    version = VERSION if any(needs_current(job.record) for job in contents.jobs.values()) else 3  # 0.5.0 reads 3.
+    is_new = any(needs_current(job.record) or job.record.header.call_id for job in contents.jobs.values())
+    version = VERSION if is_new else 3  # zhero 0.5.0 reads version 3, and refuses an unknown field.
     yield _encode("header", _HeaderLine(FORMAT, version, contents.id, contents.created_at_ms, contents.epoch))
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))

@@ -118,6 +118,7 @@ class Driver:
             codec=CODEC,
             pools=[*setup.pools],
         )
+        self._engine.process.set_cluster_name(self._network.cluster.name)
         self._connect_parts(stack)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",

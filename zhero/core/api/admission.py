@@ -46,6 +46,7 @@ from ..rules.validation import is_valid_unique
 from ..schema.constraints import UniqueRule
 from ..schema.entries import Put, Replaced
 from ..schema.events import JobMerged, JobQueued
+from ..schema.idempotency import salted, with_custom_id
 from ..schema.ids import NO_JOB, JobId, is_child_key, keyed_id, next_keyed_id, stored_call_id
 from ..schema.mail import LetterKind, Mailbox, NewJob, link
 from ..schema.payloads import carried_size, params_bytes
@@ -282,7 +283,7 @@ class Admission:
 
     def start_job(self, log: ShardLog, new: NewJob, mailbox: Mailbox, now_ms: int) -> Accepted | Refused:
         """Append a job together with its first messages. Its custom id must have no holder."""
-        first, header = new.first_job, new.header
+        first, header = new.first_job, salted(new.header, new.hops, [(it.sender, it.at_us) for it in mailbox])
         job = self._latest_with_id(log, first, now_ms)
         while self.known_ids([job]):
             job = next_keyed_id(job)
@@ -353,7 +354,9 @@ class Admission:
         keyed = call.keyed or header.once or call.is_resent
         if call.merged is not None and call.merged.keys:
             pairs = zip(new, call.merged.keys, strict=True)
-            puts = [Put(header.with_key(key, call.call_id), [job], now_ms, due_at_ms, keyed) for job, key in pairs]
+            puts = [
+                Put(with_custom_id(header, key, call.call_id), [job], now_ms, due_at_ms, keyed) for job, key in pairs
+            ]
         else:
             batches = split_batch(new, size)
             puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]

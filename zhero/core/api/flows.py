@@ -7,6 +7,7 @@ from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX
 from ..rules.definitions import parse_definition
 from ..rules.validation import is_valid_step
 from ..schema.entries import Put
+from ..schema.idempotency import salt_of, salted
 from ..schema.ids import step_id
 from ..schema.payloads import carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
@@ -155,5 +156,6 @@ def flow_entries(
         else:
             due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         header = replace(header, step=step, limits=() if step.each else header.limits, call_id=root.call_id)
+        header = salted(header, salt_of(root))
         keyed = header.once or call.is_resent
         yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, keyed, more=step.number < len(call.steps))

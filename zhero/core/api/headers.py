@@ -7,7 +7,9 @@ from functools import lru_cache
 from ..limits import DURATION_MAX_MS
 from ..rules.call_shapes import find_parameters, find_shape
 from ..rules.definitions import Definition, parse_definition
+from ..schema.idempotency import with_custom_id
 from ..schema.requests import Enqueue
+from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import Header, TaskSpec
 from .job_options import with_job_options
 
@@ -46,6 +48,8 @@ class JobHeaders:
             header = header.with_key(call.key, call.call_id)
             if call.result_ttl_ms and call.result_ttl_ms > header.result_ttl_ms and not call.steps:
                 header = replace(header, result_ttl_ms=min(call.result_ttl_ms, DURATION_MAX_MS))
+        elif call.keyed and call.merged is None and call.task != MESSAGE_TASK:
+            header = with_custom_id(header, "", call.call_id)
         if call.queue or call.expires_ms or header.expires_ms:
             header = with_job_options(header, call, wall_ms)
         return header

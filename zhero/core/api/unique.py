@@ -21,6 +21,7 @@ from ..rules.search import is_suspension
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.continuations import CONTINUATION_HEADER, with_continuation
 from ..schema.entries import Entry, Put, Replaced
+from ..schema.idempotency import salted
 from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
@@ -132,7 +133,7 @@ class _Batch:
             return job
         target = existing or job
         if rule.replaces:
-            self._replace(target, params, key, existing)
+            self._replace(job, params, key, existing)
         elif existing is None:
             self.result.puts[job] = self._header_with(key, called_at_ms=0), params
         if target != job and self._call.is_id_exposed:
@@ -161,9 +162,9 @@ class _Batch:
     def _has_run(self, job: JobId) -> bool:
         return job not in self.result.puts and bool(self._shard.jobs.record_of(job).attempt)
 
-    def _replace(self, target: JobId, params: bytes, key: bytes, existing: JobId | None) -> None:
-        """Make `target` the job with the latest arguments for `key`. It is either a new job or `existing`."""
-        shard, now_ms, result = self._shard, self._now_ms, self.result
+    def _replace(self, requested: JobId, params: bytes, key: bytes, existing: JobId | None) -> None:
+        """Give the latest arguments for `key` to `existing`, or else to the new job `requested`."""
+        shard, now_ms, result, target = self._shard, self._now_ms, self.result, existing or requested
         header = self._header_with(key, self._called_at_ms(key, existing))
         if key not in self._by_key and not self._is_expired:
             enqueued_at_ms = now_ms if existing is None else shard.jobs.record_of(existing).enqueued_at_ms
@@ -172,7 +173,7 @@ class _Batch:
         if existing is None or existing in result.puts:
             result.puts[target] = header, params
         else:
-            result.replaced[existing] = self._replacement(existing, params, header)
+            result.replaced[existing] = self._replacement(existing, params, salted(header, requested))
 
     def _called_at_ms(self, key: bytes, existing: JobId | None) -> int:
         """Return a time that makes this call the latest for its key, even if the clock was set back."""

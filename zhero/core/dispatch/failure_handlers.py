@@ -14,6 +14,7 @@ from functools import reduce
 
 from ..replication.log import ShardLog
 from ..schema.entries import Adopted, Done, MarkedFailed, Put
+from ..schema.idempotency import salt_of, salted
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord, failure_of
@@ -141,7 +142,8 @@ def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put
         header = replace(header, sensitive=tuple(sorted({*header.sensitive, "arguments"})))
     carried = tuple([pair for pair in record.header.carried if not pair[0].startswith(INTERNAL_HEADER_PREFIX)])
     params = _encode_arguments(record, failure_of(outcome), handler.parameters)
-    return Put(replace(header, carried=carried), [(handler_job, params)], at_ms, keyed=header.once, more=True)
+    header = salted(replace(header, carried=carried), record.header.call_id, salt_of(record.header))
+    return Put(header, [(handler_job, params)], at_ms, keyed=header.once, more=True)
 
 
 def _encode_arguments(record: JobRecord, failure: Failure, parameters: tuple[str, ...]) -> bytes:

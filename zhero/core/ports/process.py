@@ -24,6 +24,10 @@ class ProcessPort:
         """Set the tasks of this node, at startup or after a reload. Periodic tasks are scheduled."""
         return self._rounds.cluster_input(now_ms, self._parts.task_tables.set_local_tasks, specs, now_ms)
 
+    def set_cluster_name(self, name: str) -> None:
+        """Set the name by which the cron runs of two clusters get different idempotency keys."""
+        self._parts.scheduler.set_cluster_name(name)
+
     def set_slow(self, is_slow: bool, task: str, now_ms: int) -> list[Effect]:
         """Set whether the application keeps this node from answering promptly, and the responsible task or "".
 

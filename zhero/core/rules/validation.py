@@ -16,6 +16,7 @@ zhero.
 from collections.abc import Sequence
 
 from ..limits import (
+    ADDED_HEADERS_MAX_BYTES,
     BACKUPS_MAX,
     CARRIED_MAX_BYTES,
     CHILD_RESULT_MAX_BYTES,
@@ -185,7 +186,7 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
     )
     has_valid_job_fields = isinstance(header, TaskSpec) or (
         -NUMBER_MAX <= header.due_after_ms <= NUMBER_MAX
-        and header.carried_bytes <= CARRIED_MAX_BYTES
+        and header.carried_bytes <= CARRIED_MAX_BYTES + ADDED_HEADERS_MAX_BYTES
         and (header.step is None or is_valid_step(header.step))
     )
     return (

@@ -6,9 +6,8 @@ raises the cancellation at the wait, so that the task's `finally` blocks can run
 
 from typing import NamedTuple
 
-from .ids import display_id
 from .payloads import CarriedHeaders
-from .values import Header, Run
+from .values import Header
 
 CLEANUP_HEADER = "zhero-cleanup"
 
@@ -17,16 +16,18 @@ class CancelledJob(NamedTuple):
     """The identity of a cancelled job, which the task's code also sees in the cleanup job.
 
     Attributes:
+        number: The number of the scheduled run, or 0.
         job_id: The id that users see.
     """
 
     idempotency_key: bytes
+    number: int
     job_id: str
 
     @property
     def text(self) -> str:
         """The value of `CLEANUP_HEADER`."""
-        return f"{self.idempotency_key.hex()} {self.job_id}"
+        return f"{self.idempotency_key.hex()} {self.number} {self.job_id}"
 
 
 def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
@@ -34,8 +35,8 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
     for name, value in carried:
         if name == CLEANUP_HEADER:
             try:
-                key, job_id = value.split(" ", 1)
-                return CancelledJob(bytes.fromhex(key), job_id)
+                key, number, job_id = value.split(" ", 2)
+                return CancelledJob(bytes.fromhex(key), int(number), job_id)
             except ValueError:
                 return None
     return None
@@ -43,9 +44,3 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
 
 def is_cleanup(header: Header) -> bool:
     return cancelled_job_of(header.carried) is not None
-
-
-def own_id_of(run: Run) -> str:
-    """Return the id that the task's code sees as that of its job."""
-    cancelled = cancelled_job_of(run.header.carried) if run.header.carried else None
-    return display_id(run.job, run.header.key) if cancelled is None else cancelled.job_id

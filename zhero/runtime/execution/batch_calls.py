@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from msgpack import packb
 
 from ...codec.values import decode, decode_dict, encode
+from ...core.schema.idempotency import salt_of, salted
 from ...core.schema.ids import JobId, batch_call_id
 from ...core.schema.payloads import CarriedHeaders, context_headers
 from ...core.schema.values import Run
@@ -38,6 +39,7 @@ class ItemInfo(NamedTuple):
     enqueued_at_ms: int
     has_retries_left: bool
     carried: CarriedHeaders
+    call_id: int
 
 
 CALLED_ITEMS: ContextVar[list[int]] = ContextVar("zhero_batch")
@@ -66,7 +68,7 @@ class BatchRun(Run):
     __slots__ = ("cancelled", "is_interruptible", "items", "size_bytes", "start_by")
 
     def __init__(self, job: JobId, first: Run, context: CarriedHeaders) -> None:
-        header = replace(first.header, key="", carried=context, step=None)
+        header = replace(first.header, key="", carried=context, step=None, call_id=0)
         super().__init__(job, header, b"", 1, 1, first.epoch, first.enqueued_at_ms, pool=first.pool)
         self.batching = first.batching
         self.items: dict[JobId, Run] = {}
@@ -83,6 +85,8 @@ class BatchRun(Run):
         self.attempt, self.tries = min([run.attempt for run in runs]), min([run.tries for run in runs])
         if any(run.header.sensitive for run in runs):
             self.header = replace(self.header, sensitive=(ITEM,))
+        salts = [(it.header.call_id, salt_of(it.header)) for it in runs if it.header.is_unshared]
+        self.header = salted(self.header, *sorted(filter(any, salts)))
         rows = [
             (
                 it.job.to_bytes(16),
@@ -93,6 +97,7 @@ class BatchRun(Run):
                 it.enqueued_at_ms,
                 has_retries_left(it),
                 it.header.carried,
+                it.header.call_id,
             )
             for it in runs
         ]

@@ -25,7 +25,9 @@ from ...concurrency.futures import SignalSafeFuture
 from ...concurrency.thread_context import has_context_of_pool
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
+from ...core.schema.cleanups import CLEANUP_HEADER, cancelled_job_of
 from ...core.schema.continuations import CONTINUATION_HEADER
+from ...core.schema.idempotency import SALT_HEADER, idempotency_key_of
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.payloads import CARRY_HEADER, DEPTH_HEADER
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
@@ -63,6 +65,17 @@ class StepSettings(NamedTuple):
 
 
 _DEFAULT_STEP_SETTINGS = StepSettings()
+_HIDDEN_HEADERS = frozenset(
+    (
+        SCHEDULED_RUN_HEADER,
+        EXTRA_RUN_HEADER,
+        CONTINUATION_HEADER,
+        CARRY_HEADER,
+        DEPTH_HEADER,
+        SALT_HEADER,
+        CLEANUP_HEADER,
+    )
+)
 _output_lock = threading.RLock()
 
 
@@ -273,6 +286,15 @@ class Context:
         return self.epoch, self.attempt
 
     @property
+    def idempotency_key(self) -> str:
+        """32 hexadecimal digits that are equal in every run of this job, and that no other job has.
+
+        Unlike `job_id`, the key differs if a custom id is used again, if a duplicate has replaced the job's arguments,
+        and after `Continue`.
+        """
+        return idempotency_key_of(self._running.run).hex()
+
+    @property
     def step_key(self) -> str:
         """An idempotency key for the current call of a durable step: 32 hexadecimal digits, equal in every run.
 
@@ -281,7 +303,7 @@ class Context:
         """
         if (step := CURRENT_STEP.get(None)) is None:
             raise NotRunning(
-                "`step_key` was read outside a step: use `job_id`, or decorate the function with @zhero.step"
+                "`step_key` was read outside a step: use `idempotency_key`, or decorate the function with @zhero.step"
             )
         return step.key.hex()
 
@@ -291,8 +313,7 @@ class Context:
 
         Every run of the job sees the same headers.
         """
-        hidden = SCHEDULED_RUN_HEADER, EXTRA_RUN_HEADER, CONTINUATION_HEADER, CARRY_HEADER, DEPTH_HEADER
-        return {name: value for name, value in self._running.run.header.carried if name not in hidden}
+        return {name: value for name, value in self._running.run.header.carried if name not in _HIDDEN_HEADERS}
 
     @property
     def params(self) -> dict[str, Any]:
@@ -320,9 +341,9 @@ class Context:
             raise NotRunning(f"`batch` was read outside the function of a batch task: task {self.task} has one job")
         contexts: list[Context] = []
         for position in positions:
-            job, key, attempt, tries, epoch, at_ms, may_retry, carried = ItemInfo(*params[JOBS][position])
+            job, key, attempt, tries, epoch, at_ms, may_retry, carried, call_id = ItemInfo(*params[JOBS][position])
             encoded = encode({ITEM: params[ITEM][position]}, "params")
-            header = replace(call.header, carried=tuple([(name, value) for name, value in carried]))
+            header = replace(call.header, carried=tuple([(name, value) for name, value in carried]), call_id=call_id)
             run = Run(JobId(int.from_bytes(job)), header, encoded, attempt, tries, epoch, at_ms)
             running = RunningJob(run, self.node, sensitive=self._running.sensitive, is_last_attempt=not may_retry)
             contexts.append(
@@ -567,13 +588,14 @@ def current_or_none() -> Context | None:
     if running is None or has_context_of_pool():
         return None
     run = running.run
+    cancelled = cancelled_job_of(run.header.carried)
     return Context(
-        display_id(run.job, run.header.key),
+        display_id(run.job, run.header.key) if cancelled is None else cancelled.job_id,
         run.header.task,
         run.attempt,
         run.tries,
         run.epoch,
-        run.number,
+        run.number if cancelled is None else cancelled.number,
         run.enqueued_at_ms,
         running.node,
         running,
@@ -593,7 +615,7 @@ def current() -> Context:
         ```python
         @zhero.task(retries=3)
         def charge(order: int) -> None:
-            payments.charge(order, idempotency_key=zhero.current().job_id)
+            payments.charge(order, idempotency_key=zhero.current().idempotency_key)
         ```
 
     Raises:

@@ -24,6 +24,7 @@ from ...core.limits import PROFILES
 from ...core.rules.definitions import name_among
 from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.events import JobRetried
+from ...core.schema.idempotency import SALT_HEADER
 from ...core.schema.ids import JobId
 from ...core.schema.values import JOB_EXPIRED, Run, Status
 from ..coverage import count_exemption
@@ -360,7 +361,7 @@ class RunChecker:
                 f"P3: a job's arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}",
                 run.job,
             )
-        carried = tuple(item for item in header.carried if item[0] != CONTINUATION_HEADER)
+        carried = tuple(item for item in header.carried if item[0] not in (CONTINUATION_HEADER, SALT_HEADER))
         if enqueues and all(carried != enqueue.call.carried for enqueue in enqueues):
             raise InvariantViolation(
                 f"P3: a job's headers {enqueues[0].call.carried} were changed to {header.carried}", run.job

@@ -26,7 +26,7 @@ from ...core.schema.requests import ActionResult
 from ...core.schema.values import Disposition, JobState, Run, RunReport, Status, TaskSpec
 from ..trace import InvariantViolation, TraceStep, format_value
 from .replies import ReplyModel
-from .state import CANCELLED, ModelJob, ModelState
+from .state import CANCELLED, ModelJob, ModelState, mask_salt
 
 _COMPARE_ALL_EVERY = 50
 _STATES = {
@@ -193,6 +193,7 @@ class JobModel:
             header.result_ttl_ms,
             shard_name,
             number=entry.number,
+            carried=mask_salt(header.carried),
         )
         self.state.add(created)
 
@@ -281,7 +282,7 @@ class JobModel:
             number,
         )
         header = run.header
-        content = (header.task, header.priority, run.params, header.carried)
+        content = (header.task, header.priority, run.params, mask_salt(header.carried))
         actual = (*content, run.enqueued_at_ms, run.attempt, run.tries, run.number)
         if expected != actual:
             raise InvariantViolation(

@@ -41,7 +41,7 @@ from ...core.schema.requests import (
 from ...core.schema.values import JobState, TaskSpec
 from ...core.schema.workflows import NEVER_MS
 from ..trace import InvariantViolation, TraceStep, format_job_id, format_value
-from .state import CANCELLED, ModelJob, ModelState
+from .state import CANCELLED, MASKED_SALT, ModelJob, ModelState
 
 _INVALID_CALL_REFUSALS = (Refusal.TOO_LARGE, Refusal.PARAMS_INVALID)
 _FLOOD_COUNT = 60
@@ -220,7 +220,7 @@ class ReplyModel:
             spec.result_ttl_ms,
             shard_names.pop(0),
             call.keyed or spec.once,
-            carried=call.carried,
+            carried=(*call.carried, MASKED_SALT) if call.keyed and not call.key else call.carried,
         )
         if not shard_names:
             del self.unexplained_puts[job]

@@ -13,6 +13,7 @@ from ...core.engine import Engine
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
 from ...core.schema.effects import Caller
+from ...core.schema.idempotency import SALT_HEADER
 from ...core.schema.ids import NO_JOB, JobId, child_job_id, is_derived
 from ...core.schema.members import Incarnation
 from ...core.schema.payloads import CarriedHeaders, carried_size
@@ -23,6 +24,13 @@ from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
 CANCELLED = Outcome(Status.CANCELLED)
 _SKIPPED = Outcome(Status.SKIPPED)
 _COUNTER_OF = {Status.SUCCEEDED: "succeeded", Status.CANCELLED: "cancelled"}
+
+MASKED_SALT = (SALT_HEADER, "?" * 16)
+"""Stands for a salt, of which the model predicts only the size."""
+
+
+def mask_salt(carried: CarriedHeaders) -> CarriedHeaders:
+    return tuple([MASKED_SALT if pair[0] == SALT_HEADER else pair for pair in carried])
 
 
 @dataclass(slots=True)

@@ -602,7 +602,7 @@ def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int
     behind.do(partial(behind.engine.executor.set_capacity, 0))
     cluster.run(10_000)
     assert behind.engine.status.shards.delayed is not None
-    (job,) = behind.engine.status.shards.delayed.shard.jobs.ready
+    (job,) = behind.engine.status.shards.delayed.shard.occurrences
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
     before = len(cluster.started_runs)

@@ -24,6 +24,7 @@ from ...effect_buffer import EffectBuffer
 from ...jobs.shard import Shard
 from ...schema.entries import Entry, ScheduleAdvanced, ScheduleSet
 from ...schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from ...schema.idempotency import salted
 from ...schema.ids import NO_JOB, JobId, occurrence_id
 from ...schema.records import ScheduleState
 from ...schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
@@ -54,6 +55,7 @@ class CronScheduler:
         skipped: list[JobId],
         next_cron_time: NextCronTime,
     ) -> None:
+        self.cluster_name = ""
         self._schedules = schedules
         self._append = append
         self._shard = shard
@@ -177,7 +179,8 @@ class CronScheduler:
         start_by_ms = spec.max_late_ms and self._calendar.due_wall_ms(spec, time_ms) + spec.max_late_ms
         times = ScheduledRun(time_ms, start_by_ms, spec.cron.rpartition(" ")[2])
         due_after_ms = -late_ms if spec.expires_ms else 0
-        return replace(spec.header(), carried=((SCHEDULED_RUN_HEADER, times.text),), due_after_ms=due_after_ms)
+        header = replace(spec.header(), carried=((SCHEDULED_RUN_HEADER, times.text),), due_after_ms=due_after_ms)
+        return salted(header, self.cluster_name)  # Both sides of a partition give the run one key.
 
     def next_due_at_ms(self, spec: TaskSpec, schedule: ScheduleState) -> int | None:
         """Return when the run after the current one is due on the engine clock, or None if there is no such run."""

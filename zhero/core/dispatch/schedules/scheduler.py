@@ -24,11 +24,13 @@ from ....errors import Bug
 from ...codec import Codec
 from ...dynamic_schedules.scheduler import SCHEDULES_PER_ITERATION, DynamicScheduler
 from ...effect_buffer import EffectBuffer
+from ...jobs.lineage import log_id_of
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ...schema.events import TaskScheduled, TaskUnscheduled
+from ...schema.idempotency import salted
 from ...schema.ids import NO_JOB, JobId, occurrence_id
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import FinishedJob, ScheduleState
@@ -85,6 +87,9 @@ class Scheduler:
             codec.calendar,
         )
         self.dynamic = DynamicScheduler(self._specs, self._paused, effects, codec, self._wall_ms)
+
+    def set_cluster_name(self, name: str) -> None:
+        self._cron.cluster_name = name
 
     @property
     def _owned_log(self) -> ShardLog | None:
@@ -360,7 +365,9 @@ class Scheduler:
                 due_at_ms = schedule.due_at_ms + ((now_ms - schedule.due_at_ms) // period + 1) * period
             else:
                 due_at_ms = deadline_after(now_ms, period)
-        self._append(ScheduleAdvanced(spec.header(), job, number, now_ms, due_at_ms))
+        # The numbers begin again in a cluster that has lost its schedules.
+        header = salted(spec.header(), log_id_of(self._log.id), self._wall_ms(now_ms))
+        self._append(ScheduleAdvanced(header, job, number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
         if (owned := self._owned_log) is not None and owned.shard.dynamic_schedules.unchecked:

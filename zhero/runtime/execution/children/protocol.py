@@ -139,7 +139,7 @@ def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -
     """Build the message that gives a job to a child."""
     run = running.run
     step = run.header.step and (run.header.step.flow.to_bytes(16), run.header.step.number)
-    header = (run.header.task, run.header.key, run.header.carried, step)
+    header = (run.header.task, run.header.key, run.header.carried, step, run.header.call_id)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
     options = (running.zone, running.sensitive, running.is_last_attempt, running.step_settings())
     location = (source.module, source.path, source.attribute, source.finder)
@@ -149,12 +149,13 @@ def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -
 
 def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, RunOptions]:
     """Return the arguments of the `pack_run` call that built the message."""
-    _, job, (task, key, headers, step), counters, checkpoint, options, location, run_options = message.fields
+    _, job, (task, key, headers, step, call_id), counters, checkpoint, options, location, run_options = message.fields
     attempt, tries, epoch, enqueued_at_ms, number = counters
     zone, sensitive, is_last_attempt, step_settings = options
     module, path, attribute, finder = location
     step = step and StepSpec(JobId(int.from_bytes(step[0])), step[1])
-    header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]), step=step)
+    carried = tuple([(name, value) for name, value in headers])
+    header = Header(task, key=key, carried=carried, step=step, call_id=call_id)
     job_id = JobId(int.from_bytes(job))
     run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
     running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
