@@ -70,6 +70,9 @@ LINES: dict[str, LineMutation] = {
         "puts += _pack_outcome(log, record, outcome, entry.at_ms) if outcome.status is not Status.CANCELLED else []",
         "mail",
     ),
+    "mail: a parcel for a job that has ended is kept": LineMutation(
+        "P6", "api.courier", "(Refusal.UNKNOWN_JOB, Refusal.PARAMS_INVALID)", "(Refusal.PARAMS_INVALID,)", "mail"
+    ),
     "mail: the end of a parent cancels no child": LineMutation(
         "P6", "dispatch.unread", "now_ms)] if links else []", "now_ms)] if False else []", "mail"
     ),

@@ -407,6 +407,7 @@ class Components:
             self.effects,
             mail,
             routing,
+            self.absence,
             self._has_all_jobs,
         )
         self.membership.release_gate.has_new_formats = self._has_new_formats

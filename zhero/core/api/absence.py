@@ -39,7 +39,7 @@ JOIN_GRACE_MS = 1_000
 RETRY_MS = 250
 """The pause before a call is sent again."""
 HAS_FINISHED = Refused(Refusal.UNKNOWN_JOB, "(finished)")
-"""The reply of a job's primary to `FindJob` if the job has finished. It makes the other members' replies irrelevant."""
+"""The reply of a job's primary to `FindJob` or to a forwarded `SendMail`, if the job has finished."""
 
 
 class Verdict(Enum):
@@ -61,6 +61,7 @@ class Lookup:
         round_at_ms: When the round began.
         is_confirming: Whether the previous round was clean.
         is_incomplete: Whether a member has not replied in this round, or has a copy of the job that it does not serve.
+        has_finished: Whether a member has replied in this round that the job has finished, which ends any doubt.
         doubt: The reason why the job may exist although no member has it, or "".
     """
 
@@ -69,11 +70,13 @@ class Lookup:
     round_at_ms: int = 0
     is_confirming: bool = False
     is_incomplete: bool = False
+    has_finished: bool = False
     doubt: str = ""
 
     def add_refusal(self, refused: Refused) -> None:
         """Record the reply of a member that has not answered for the job."""
         self.is_incomplete |= refused.reason is not Refusal.UNKNOWN_JOB
+        self.has_finished |= refused == HAS_FINISHED
         self.doubt = self.doubt or refused.doubt
 
     def refusal(self, verdict: Verdict, job: str) -> Refused:
@@ -83,7 +86,11 @@ class Lookup:
 
 
 class Absence:
-    """Decides whether the rounds of a lookup prove that a job does not exist."""
+    """Decides whether the rounds of a lookup prove that a job does not exist.
+
+    Attributes:
+        changes_count: How often a shard has moved or the members have changed.
+    """
 
     def __init__(
         self,
@@ -100,7 +107,7 @@ class Absence:
         self._placement = placement
         self._journal = journal
         self._members = member_list
-        self._changes_count = 0
+        self.changes_count = 0
         self._joins_end_at_ms = 0
         # The shards of departed members, and the peers from before a restart, each with the end of the wait for it.
         self._awaited_shards: dict[ShardId, int] = {}
@@ -109,20 +116,22 @@ class Absence:
     def begin_round(self, lookup: Lookup, call: Call, now_ms: int) -> None:
         if lookup.not_before_ms is None:  # Set once, so that a series of joins cannot delay the answer for ever.
             lookup.not_before_ms = 0 if _is_by_key(call) else self._joins_end_at_ms
-        lookup.is_confirming &= not lookup.is_incomplete and lookup.changes_count == self._changes_count
-        lookup.changes_count, lookup.round_at_ms = self._changes_count, now_ms
-        lookup.is_incomplete, lookup.doubt = False, ""
+        lookup.is_confirming &= not lookup.is_incomplete and lookup.changes_count == self.changes_count
+        lookup.changes_count, lookup.round_at_ms = self.changes_count, now_ms
+        lookup.is_incomplete, lookup.has_finished, lookup.doubt = False, False, ""
 
     def judge(self, lookup: Lookup, call: Call, now_ms: int) -> Verdict:
         """Decide how a lookup continues after a round that has not found the job."""
         was_confirming, lookup.is_confirming = lookup.is_confirming, False
         if lookup.is_incomplete or self._is_shard_missing(now_ms) or self._may_be_stored_later(call):
             return Verdict.UNSURE
-        if lookup.changes_count != self._changes_count or lookup.round_at_ms < (lookup.not_before_ms or 0):
+        if lookup.changes_count != self.changes_count or lookup.round_at_ms < (lookup.not_before_ms or 0):
             return Verdict.UNSURE
         if self._members.others and not was_confirming:
             lookup.is_confirming = True
             return Verdict.CONFIRM
+        if lookup.has_finished:
+            return Verdict.ABSENT
         if blocker := self._readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
             lookup.doubt = blocker.value
         # A run whose job no member has must not save, whether the job is gone or out of reach.
@@ -174,7 +183,7 @@ class Absence:
 
     def handle_change(self) -> None:
         """Record that a shard has moved or the members have changed, so the open rounds may have missed their jobs."""
-        self._changes_count += 1
+        self.changes_count += 1
 
     def handle_member_added(self, now_ms: int) -> None:
         self.handle_change()

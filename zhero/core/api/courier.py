@@ -30,6 +30,7 @@ from ..schema.parcels import Parcel, ParcelAction, parcel_in
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Answer, Call, ChildAction, Refusal, Refused, SendMail, TendChildren
 from ..schema.timestamps import earliest
+from .absence import Absence
 from .mail_calls import MailCalls
 from .routing import Routing
 
@@ -38,6 +39,8 @@ CALL_BYTES = 256 * 1024
 CHILDREN_PER_CALL_COUNT = 500
 RETRY_MS = 1_000
 """The pause before a call that has failed is repeated, and the shortest time between two reviews of the mailboxes."""
+OUT_OF_REACH_RETRY_MS = 15_000
+"""The pause before another search for a job that may be in a lost shard. A change of the cluster ends it early."""
 _FINAL_REFUSALS = (Refusal.UNKNOWN_JOB, Refusal.PARAMS_INVALID)
 
 
@@ -71,6 +74,7 @@ class Courier:
         effects: EffectBuffer,
         mail: MailCalls,
         routing: Routing,
+        absence: Absence,
         has_all_jobs: Callable[[], bool],
     ) -> None:
         self._member_list = member_list
@@ -81,6 +85,7 @@ class Courier:
         self._effects = effects
         self._mail = mail
         self._routing = routing
+        self._absence = absence
         self._has_all_jobs = has_all_jobs
         self._refs = count(-1, -1)
         self._on_answer: dict[int, Callable[[Answer, int], None]] = {}
@@ -88,6 +93,9 @@ class Courier:
         self._idle: dict[_Route, None] = {}  # the routes that need a call
         self._failed: dict[_Route, None] = {}  # those that get their next call at `_retry_at_ms`
         self._retry_at_ms: int | None = None
+        self._out_of_reach: dict[_Route, None] = {}  # those whose job no member has, but which may still exist
+        self._searched: object = None  # the state of the cluster when the first of these was searched for
+        self._search_at_ms: int | None = None
         self._reviewed: object = None  # the state of the shards at the last review
         self._review_at_ms: int | None = None
         self._last_review_at_ms = -RETRY_MS
@@ -101,7 +109,7 @@ class Courier:
         return bool(self._shards.own.shard.jobs.mail.unsent or (delayed is not None and delayed.shard.jobs.mail.unsent))
 
     def deadline_ms(self) -> int | None:
-        return earliest(self._retry_at_ms, self._review_at_ms)
+        return earliest(self._retry_at_ms, self._search_at_ms, self._review_at_ms)
 
     def process_pending(self, now_ms: int) -> bool:
         """Advance all actions. Return whether any entry was appended or any call was answered."""
@@ -109,6 +117,9 @@ class Courier:
         answers, self._effects.own_answers = self._effects.own_answers, []
         for ref, answer in answers:
             self._on_answer.pop(ref)(answer, now_ms)
+        if self._search_at_ms is not None and (self._search_at_ms <= now_ms or self._searched != self._reach(now_ms)):
+            self._retry_later(self._out_of_reach, now_ms)
+            self._out_of_reach, self._search_at_ms = {}, None
         if self._retry_at_ms is not None and self._retry_at_ms <= now_ms:
             self._idle, self._failed, self._retry_at_ms = self._idle | self._failed, {}, None
         self._review_at_ms, may_work = None, self._may_work()
@@ -126,6 +137,20 @@ class Courier:
     def _may_work(self) -> bool:
         is_ready = self._member_list.local.join_number and self._readiness.why_not_assign is None
         return bool(is_ready and self._has_all_jobs() and self._mail.refusal_before_upgrade() is None)
+
+    def _reach(self, now_ms: int) -> object:
+        """Return a value that changes when a job that was out of reach may have appeared, or is known to be gone."""
+        return self._absence.changes_count, self._readiness.why_not_deny_for_long(now_ms, is_custom_id=False)
+
+    def _retry_later(self, routes: Iterable[_Route], now_ms: int) -> None:
+        self._failed |= dict.fromkeys(routes)
+        self._retry_at_ms = self._retry_at_ms or now_ms + RETRY_MS
+
+    def _search_later(self, route: _Route, now_ms: int) -> None:
+        """Postpone a route for longer. A loss is remembered for a day, and each search asks all members twice."""
+        if self._search_at_ms is None:
+            self._searched, self._search_at_ms = self._reach(now_ms), now_ms + OUT_OF_REACH_RETRY_MS
+        self._out_of_reach[route] = None
 
     def _is_served(self, log: ShardLog) -> bool:
         return log.role is Role.SERVING and log in self._shards.logs
@@ -184,7 +209,10 @@ class Courier:
     def _finish_call(self, route: _Route, sent_count: int, answer: Answer, now_ms: int) -> None:
         items, is_gone = self._routes[route], isinstance(answer, Refused) and answer.reason in _FINAL_REFUSALS
         if not (is_gone or isinstance(answer, Accepted)):
-            self._failed[route], self._retry_at_ms = None, self._retry_at_ms or now_ms + RETRY_MS
+            if isinstance(answer, Refused) and answer.doubt:
+                self._search_later(route, now_ms)
+            else:
+                self._retry_later([route], now_ms)
             for item in items:  # A job that is out of reach must not hold up the messages of all others.
                 item.log.shard.jobs.mail.unconverted.discard(item.row)
             return

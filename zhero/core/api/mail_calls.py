@@ -10,10 +10,11 @@ from ..jobs.lineage import log_id_of
 from ..limits import MAILBOX_MAX_BYTES, UNREAD_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
 from ..rules.child_outcomes import outcome_for_parent
 from ..rules.releases import Feature
 from ..rules.validation import is_valid_letter
-from ..schema.effects import Caller
+from ..schema.effects import Caller, PeerCaller
 from ..schema.entries import Delivered
 from ..schema.ids import JobId, display_id
 from ..schema.mail import MESSAGE_KINDS, READABLE_KINDS, Letter, LetterKind, Mailbox, NewJob, digest_of
@@ -21,6 +22,7 @@ from ..schema.records import JobRecord
 from ..schema.requests import Accepted, MailPage, ReadMail, Refusal, Refused, SendMail
 from ..schema.stored_as_jobs import is_bookkeeping
 from ..schema.values import JobState
+from .absence import HAS_FINISHED
 from .admission import Admission
 from .replies import Replies
 
@@ -78,11 +80,18 @@ class MailCalls:
             assert log is not None
             answer = self._send_or_start(log, call, now_ms)
         elif (log := self._shards.find_job(call.job)) is None or call.job in log.shard.steps.completed:
-            answer = Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
+            answer = self._refuse_absent(caller, call.job)
         else:
             answer = self._add(log, call.job, call.letters, now_ms)
         self._effects.pacing.must_flush = True
         self._replies.accept([log] if log else [], caller, answer, self._limits.backups, now_ms)
+
+    def _refuse_absent(self, caller: Caller, job: JobId) -> Refused:
+        """Refuse letters for a job that is not live. A member that searches for it learns whether it has finished."""
+        shards = [log.shard for log in self._shards if log.role is Role.SERVING]
+        has_finished = any(shard.results.outcome(job) is not None or job in shard.steps.completed for shard in shards)
+        is_searching = isinstance(caller, PeerCaller)
+        return HAS_FINISHED if is_searching and has_finished else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
 
     def _send_or_start(self, log: ShardLog, call: SendMail, now_ms: int) -> Accepted | Refused:
         letters = call.letters

@@ -5,6 +5,7 @@ from collections.abc import Collection
 from ..components import Components
 from ..dispatch.shard_moves import ShardMoves
 from ..draining.reasons_to_stay import Stay
+from ..membership.losses import LossList
 from ..membership.member_list import definition_of
 from ..membership.overrides import Overrides
 from ..replication.backup import Replicas
@@ -101,6 +102,10 @@ class EngineStatus:
     def overrides(self) -> Overrides:
         """This node's table of overrides. Do not change it."""
         return self._parts.members.overrides
+
+    @property
+    def losses(self) -> LossList:
+        return self._parts.members.losses
 
     @property
     def shards(self) -> LocalShards:

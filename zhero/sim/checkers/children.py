@@ -12,6 +12,7 @@ from ...codec.values import decode
 from ...core.schema.continuations import continuation_of
 from ...core.schema.entries import CancelRequested, Done, Entry, FailedJobRemoved, Imported, Replaced
 from ...core.schema.ids import JobId, is_child_key
+from ...core.schema.parcels import ParcelAction, parcel_in
 from ...core.schema.records import JobRecord
 from ...core.schema.requests import ChildAction, Enqueue, TendChildren
 from ...core.schema.stored_as_jobs import MESSAGE_TASK
@@ -111,9 +112,9 @@ class ChildChecker:
 
     def find_leftover(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
         """Return an error if a parent, a parcel or the child of an ended parent is left, or else None."""
-        for _, record in stored_records(live_nodes):
+        for node, record in stored_records(live_nodes):
             job = record.job
-            if record.state in (JobState.DEAD, JobState.HELD):
+            if record.state in (JobState.DEAD, JobState.HELD) or _awaited_job(node, record, live_nodes):
                 continue
             if record.header.task == MESSAGE_TASK:
                 return InvariantViolation("P6: a parcel was never delivered", job)
@@ -123,6 +124,26 @@ class ChildChecker:
                 children = [letter.job for letter in record.mailbox.open_links()]
                 return InvariantViolation("P6: a parent never finished", job, *children)
         return None
+
+
+def awaited_jobs(live_nodes: list[SimNode]) -> set[JobId]:
+    """Return the jobs that may return with a lost shard and for which parcels wait, and those that the letters name."""
+    jobs: set[JobId] = set()
+    for node, record in stored_records(live_nodes):
+        if job := _awaited_job(node, record, live_nodes):
+            jobs.update([job], [letter.job for letter in record.mailbox])
+    return jobs
+
+
+def _awaited_job(node: SimNode, record: JobRecord, live_nodes: list[SimNode]) -> JobId | None:
+    """Return the job that a parcel is for, if no node has that job or its result, and `node` knows of a lost shard."""
+    parcel = parcel_in(record.header, ()) if record.header.task == MESSAGE_TASK else None
+    if parcel is None or parcel.action is not ParcelAction.DELIVER or record.state is JobState.DEAD:
+        return None
+    shards = [log.shard for other in live_nodes for log in other.engine.status.shards]
+    if any(parcel.job in shard or shard.results.outcome(parcel.job) is not None for shard in shards):
+        return None
+    return None if all(loss.is_recovered for loss in node.engine.status.losses.known) else parcel.job
 
 
 def _cancelled_by(entry: Entry) -> Iterator[JobId]:

@@ -20,11 +20,13 @@ from ...core.schema.ids import JobId
 from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
 from ...core.schema.values import JobState
+from ..checkers.children import awaited_jobs
 from ..checkers.cluster import ClusterChecker
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import find_disagreement
 from ..checkers.overrides import OverrideChecker
 from ..checkers.pauses import PauseChecker
+from ..coverage import count_exemption
 from ..processes.address import SimAddress
 from ..processes.callers import RESENDING_MAX_US
 from ..processes.node import SimNode
@@ -110,7 +112,10 @@ class LivenessPhase:
         elif self._has_majority(simulation.cluster_checker, within_us=self.heal_bound_us()):
             self._check_cluster_finishes(simulation.cluster_checker)
             self._await_no_violation(simulation.cluster_checker.loss_report_checker.find_unreported)
-            self._check_no_leftovers(simulation.cluster_checker.loss_checker.gone_jobs(simulation.live_nodes))
+            awaited = awaited_jobs(simulation.live_nodes)
+            if awaited:
+                count_exemption(simulation.coverage, "P6: a parcel was not delivered", "its job may be in a lost shard")
+            self._check_no_leftovers(simulation.cluster_checker.loss_checker.gone_jobs(simulation.live_nodes) - awaited)
 
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:
         """Return whether the cluster has the majority that it needs to start jobs, waiting `within_us` if necessary.
