@@ -682,7 +682,7 @@ def get_session() -> Iterator[Session]:
 
 @zhero.task
 def plain_sleeper(commits: bool, session: Session = Depends(get_session)) -> None:
-    session.execute(text("select 1"))
+    session.execute(text("select random()"))
     if commits:
         session.commit()
     zhero.sleep_sync(timedelta(hours=1))
@@ -690,7 +690,7 @@ def plain_sleeper(commits: bool, session: Session = Depends(get_session)) -> Non
 
 @zhero.task
 async def async_sleeper(commits: bool, session: Session = Depends(get_session)) -> None:
-    session.execute(text("select 1"))
+    session.execute(text("select random()"))
     if commits:
         session.commit()
     await zhero.sleep(timedelta(hours=1))

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from ..concurrency.blocking import result_of, running_loop
 from ..runtime.execution.context import ON_WAIT, WaitReply, WaitRequest
+from ..tasks.uncommitted import open_connections
 from .branches import JobTasks, current_branch, shield_from_anyio
 from .state import RunState
 from .suspension import find_work, unsaved_timers
@@ -34,6 +35,7 @@ class MemoryWaiter:
         dormancy = self._dormancy
         if self._state.running.run.attempt > 1:  # In its first run, a job has no deaths to be cleared of.
             request = request._replace(is_dormant=await dormancy.check(request, passive))
+        request = request._replace(has_connection=bool(open_connections()))
         with self._lock:
             self._state.require_open()
             if self._state.busy_count or self._state.activity != dormancy.activity:  # Another branch has continued.

@@ -12,6 +12,7 @@ from typing import Any
 
 from ..runtime.execution import step_scope
 from ..system.signals import has_alarm
+from ..tasks.uncommitted import has_uncommitted_writes, is_safe_to_close, open_connections, resource_of
 from .asyncio_internals import (
     Function,
     Stack,
@@ -70,7 +71,8 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     def first_obstacle(tasks: JobTasks) -> str | None:
         return min(_work(tasks, waiting), default=None) or next(_interruptions(tasks, waiting), None)
 
-    if (obstacle := await _find(state, waiting, first_obstacle)) is not None:
+    # The connections come second, because no branch may be using them.
+    if (obstacle := await _find(state, waiting, first_obstacle) or await _find_in_connections()) is not None:
         return obstacle
     await settle(0)  # A timer that is due is no longer listed, and shows only in its effects.
     return await _find(state, waiting, first_obstacle)
@@ -88,6 +90,17 @@ def _find_in_dependencies(scope: step_scope.StepScope) -> str | None:
     except Exception as error:
         warn_once(f"{type(error).__name__}: {error}")
         return UNREADABLE
+    return None
+
+
+async def _find_in_connections() -> str | None:
+    """Ask the databases about writes, because the statements on a driver's own connection are not watched."""
+    try:
+        for connection in open_connections():
+            if await has_uncommitted_writes(connection):
+                return "a connection of SQLAlchemy has uncommitted writes"
+    except Exception:
+        return "a connection of SQLAlchemy has an unusable transaction"
     return None
 
 
@@ -187,9 +200,20 @@ def _type_name(value: object) -> str:
 
 
 def _is_harmless(manager: Any) -> bool:
-    if (kind := _type_name(manager)).startswith(("sqlalchemy.", "sqlmodel.")) and kind.endswith("Session"):
-        return not manager.in_transaction()  # A suspension would roll it back.
-    return kind.startswith(_HARMLESS_MANAGERS)
+    if resources := _resources_behind(manager):
+        return all(map(is_safe_to_close, resources))
+    return _type_name(manager).startswith(_HARMLESS_MANAGERS)
+
+
+def _resources_behind(manager: Any) -> list[Any]:
+    """Return the sessions and connections of SQLAlchemy that a context manager closes or rolls back."""
+    values: list[Any] = [manager]
+    if resource_of(manager) is None and _type_name(manager).startswith("sqlalchemy."):
+        # It may be a transaction, or the result of `begin` of an async engine or session factory.
+        frame = getattr(getattr(manager, "gen", None), "ag_frame", None)
+        values = [getattr(manager, name, None) for name in ("session", "async_session", "connection")]
+        values += [] if frame is None else frame.f_locals.values()
+    return [item for item in map(resource_of, values) if item is not None]
 
 
 def _saved_timeouts(tasks: JobTasks, waiting: Collection[object]) -> set[int]:

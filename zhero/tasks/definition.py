@@ -35,6 +35,7 @@ from .options import Executor, ParsedOptions
 from .overrides import overrides_for, with_overrides
 from .param_limits import with_param_limits
 from .signature import Signature, describe_parameters
+from .uncommitted import watch_statements
 from .unique import encode_defaults, with_defaults
 
 
@@ -244,6 +245,7 @@ class TaskDefinition:
 
     def runner(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Callable[[dict[str, Any]], Any]:
         """Return the function that runs a job, inside the node's `middleware`, the task's own and its retry policy."""
+        watch_statements()
         run = with_step_scope(self.signature.make_runner(self.function, api), self._encode_continuation)
         middleware = (*middleware, *self.options.middleware)
         run = with_retry_policy(with_middleware(run, middleware), self.options)

@@ -1,6 +1,7 @@
 """Find what the SQLAlchemy sessions and connections of a job have not committed, through public events.
 
 A durable step must not be saved before its writes are committed, because a retry would skip the step and lose them.
+Likewise, a suspension may close only what has no writes and no locks.
 A job that waits for the commit counts as a write. This module never imports SQLAlchemy.
 """
 
@@ -16,6 +17,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from ..concurrency.blocking import in_thread, running_loop
 from ..concurrency.loaded_modules import loaded_module
+from ..core.schema.ids import JobId
+from ..runtime.execution.context import RUNNING
 from ..runtime.execution.step_scope import SCOPE, StepScope
 from .statements import Effect, effect_of
 
@@ -73,12 +76,21 @@ _connections: WeakKeyDictionary[Any, WeakSet[Any]] = WeakKeyDictionary()  # by t
 _histories: WeakKeyDictionary[Any, _History] = WeakKeyDictionary()  # by connection
 _joining: WeakSet[Any] = WeakSet()  # the transactions of sessions that join the transaction of a connection
 _with_jobs: WeakSet[Any] = WeakSet()  # the outermost transactions of sessions and of connections
+_with_state: WeakSet[Any] = WeakSet()  # the connections that may have a lock or a setting that outlasts a transaction
+_openers: WeakKeyDictionary[Any, tuple[JobId, int]] = WeakKeyDictionary()  # the job and attempt, by connection
+
+
+def watch_statements() -> None:
+    """From now on, record the statements of all jobs, if the application has imported SQLAlchemy."""
+    if loaded_module("sqlalchemy") is not None:
+        _listen_to_engines()
+    if loaded_module("sqlalchemy.orm") is not None:
+        _listen_to_sessions()
 
 
 def watch_sessions() -> None:
     """Record the sessions that begin a transaction in the current job, and their statements."""
-    if loaded_module("sqlalchemy.orm") is not None:
-        _listen_to_sessions()
+    watch_statements()
     if loaded_module("sqlalchemy") is not None and (scope := SCOPE.get(None)) is not None:
         _WATCH.set(_Watch(scope))
 
@@ -111,7 +123,7 @@ def watch_connection(value: object) -> None:
 
 def note_pending_job(value: object) -> None:
     """Record that a job waits for the commit of a session or a connection, possibly without any statement so far."""
-    if _current_watch() is not None and (transaction := transaction_of(value)) is not None:
+    if _is_in_job() and (transaction := transaction_of(value)) is not None:
         _with_jobs.add(transaction)
 
 
@@ -152,6 +164,36 @@ def has_only_read(resource: Any) -> bool:
     )
 
 
+def is_safe_to_close(resource: Any) -> bool:
+    """Return whether the statements of a session or a connection show that closing it loses no write and no lock."""
+    is_connection = _is_connection(resource)
+    if is_connection and (resource not in _histories or resource in _with_state):
+        return False
+    if (transaction := resource.get_transaction()) is None:
+        return True
+    if _has_unsent_writes(resource) or not (is_connection or transaction in _connections):
+        return False
+    return all(
+        history.is_complete and history.effect is Effect.NONE and not (history.is_joined or _guards_reads(connection))
+        for connection, history in _histories_of(resource)
+    )
+
+
+def _guards_reads(connection: Any) -> bool:
+    """Return whether the isolation level makes a later write fail or wait if what was read has changed."""
+    level = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
+    levels = {"sqlite": (), "mysql": ("SERIALIZABLE",), "mariadb": ("SERIALIZABLE",)}
+    guarding = levels.get(connection.dialect.name, ("SERIALIZABLE", "REPEATABLE READ", "SNAPSHOT"))
+    return str(level).upper().replace("_", " ") in guarding
+
+
+def open_connections() -> list[Any]:
+    """Return the connections that the current job has taken from a pool, and has not given back."""
+    watch_statements()  # The task may have imported SQLAlchemy only now.
+    run = RUNNING.get().run
+    return [item for item, opener in _openers.copy().items() if opener == (run.job, run.attempt) and not item.closed]
+
+
 def rolls_back_outer_transaction(resource: Any) -> bool:
     """Return whether a resource is a session that has joined the transaction of a connection without a savepoint."""
     histories = [_histories[connection] for connection in _connections.get(resource.get_transaction(), ())]
@@ -164,20 +206,24 @@ async def has_uncommitted_writes(resource: Any) -> bool:
     Raises:
         Exception: The transaction is unusable, for example because one of its statements has failed in PostgreSQL.
     """
-    if (transaction := resource.get_transaction()) is None:
+    if resource.get_transaction() is None:
         return False
-    if transaction in _with_jobs:
-        return True
-    if not _is_connection(resource) and (
-        resource.new or resource.deleted or any(map(resource.is_modified, resource.dirty))
-    ):
+    if _has_unsent_writes(resource):
         return True
     for connection, history in _histories_of(resource):
-        if connection.get_transaction() in _with_jobs:
-            return True
         if await _has_written(connection, history, is_shared=history.is_joined and connection is not resource):
             return True
     return False
+
+
+def _has_unsent_writes(resource: Any) -> bool:
+    """Return whether jobs wait for the commit of a transaction, or a session has changes that are not flushed."""
+    parts = [resource, *[connection for connection, _ in _histories_of(resource)]]
+    if any(part.get_transaction() in _with_jobs for part in parts):
+        return True
+    return not _is_connection(resource) and bool(
+        resource.new or resource.deleted or any(map(resource.is_modified, resource.dirty))
+    )
 
 
 async def _has_written(connection: Any, history: _History, *, is_shared: bool) -> bool:
@@ -240,9 +286,24 @@ def _sync_object(value: Any, module_name: str, class_name: str) -> Any:
 # --- listeners --------------------------------------------------------------------------------------------------------
 
 
+def _is_in_job() -> bool:
+    return SCOPE.get(None) is not None
+
+
 def _current_watch() -> _Watch | None:
     watch = _WATCH.get(None)
     return watch if watch is not None and watch.scope is SCOPE.get(None) else None
+
+
+@cache
+def _listen_to_engines() -> None:
+    loaded_module("sqlalchemy.event").listen(loaded_module("sqlalchemy.engine").Engine, "engine_connect", _on_connect)
+
+
+def _on_connect(connection: Any, *details: object) -> None:
+    if (running := RUNNING.get(None)) is not None:
+        _openers[connection] = running.run.job, running.run.attempt
+        watch_connection(connection)
 
 
 @cache
@@ -260,10 +321,8 @@ def _on_use(session: object, *details: object) -> None:
 
 
 def _on_transaction(session: Any, transaction: Any) -> None:
-    if (watch := _current_watch()) is None:
-        return
-    watch.note_use(session)
-    if transaction.parent is None:
+    _on_use(session)
+    if transaction.parent is None and _is_in_job():
         _connections[transaction] = WeakSet()
         binds = [session.bind, *getattr(session, "binds", {}).values()]
         if any(_is_connection(bind) and bind.in_transaction() for bind in binds):
@@ -287,8 +346,9 @@ def _start_history(connection: Any) -> None:
 
 
 def _on_statement(connection: Any, cursor: object, statement: str, *details: object) -> None:
-    history = _histories[connection]
-    if history.effect is not Effect.WRITE:
-        history.effect = max(history.effect, effect_of(statement))
+    history, effect = _histories[connection], effect_of(statement)
+    history.effect = max(history.effect, effect)
+    if effect in (Effect.STATE, Effect.UNKNOWN):
+        _with_state.add(connection)
     if history.session is not None and (session := history.session()) is not None:
         _on_use(session)

@@ -316,20 +316,6 @@ async def test_timely_message_ends_a_timeout_while_all_slots_are_busy():
     assert events == ["busy", "free", "step"]
 
 
-@pytest.mark.parametrize("has_transaction", [False, True])
-async def test_session_of_sqlalchemy_prevents_a_suspension_only_in_a_transaction(has_transaction):
-    orm = pytest.importorskip("sqlalchemy.orm")
-
-    async def job():
-        with orm.Session() as session:
-            if has_transaction:
-                session.begin()
-            await zhero.sleep(DAY)
-        return zhero.current().attempt
-
-    assert await run_job(job) == (1 if has_transaction else 2)
-
-
 def in_nested_try():
     with Unknown():
         try:
@@ -358,8 +344,9 @@ def in_decorator():
 
 
 def in_transaction():
-    with import_module("sqlalchemy.orm").Session() as session:
-        session.begin()
+    engine = import_module("sqlalchemy").create_engine("sqlite://", poolclass=import_module("sqlalchemy").NullPool)
+    with import_module("sqlalchemy.orm").Session(engine) as session:
+        session.connection().exec_driver_sql("create table orders (number int)")
         approval.receive_sync()
 
 
