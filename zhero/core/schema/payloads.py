@@ -13,6 +13,7 @@ CARRY_HEADER = "zhero-carry"
 """The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
 DEPTH_HEADER = "zhero-depth"
 """The header of a child job with its *depth*: the number of its ancestors."""
+DEPTH_MAX_LENGTH = 9
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"
@@ -20,7 +21,6 @@ NO_PARAMS = b"\x80"
 
 
 _PARAMS = itemgetter(1)
-_DEPTH_MAX_LENGTH = 9
 _TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "sentry-monitor")
 
 
@@ -37,7 +37,7 @@ def carried_size(carried: CarriedHeaders) -> int:
 def depth_of(carried: CarriedHeaders) -> int:
     """Return the depth in a job's headers, which is 0 unless the job is a child."""
     text = dict(carried).get(DEPTH_HEADER, "")
-    return int(text) if text.isdecimal() and len(text) <= _DEPTH_MAX_LENGTH else 0
+    return int(text) if text.isdecimal() and len(text) <= DEPTH_MAX_LENGTH else 0
 
 
 def context_headers(headers: Iterable[tuple[str, str]]) -> CarriedHeaders:
