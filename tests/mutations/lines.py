@@ -54,6 +54,12 @@ LINES: dict[str, LineMutation] = {
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
     # --- messages and children ---
+    "cleanup: a cancelled suspended job gets no cleanup job": LineMutation(
+        "P1", "dispatch.failure_handlers", "Status.SKIPPED, Status.CANCELLED)", "Status.SKIPPED)", "mail"
+    ),
+    "cleanup: a job still counts as suspended after a save": LineMutation(
+        "P3", "jobs.apply.runs", "record.forget_suspension()", "pass", "mail"
+    ),
     "mail: an unread message is dropped with its job": LineMutation(
         "P1", "dispatch.unread", "    for letter in kept:", "    for letter in ():", "mail"
     ),

@@ -20,6 +20,7 @@ from ..queries.retries import retry_obstacle
 from ..views.internal_tasks import task_label
 from ..views.job_notes import (
     NOT_IN_HISTORY,
+    describe_cleanup,
     describe_missing_result,
     describe_removal,
     describe_stopping,
@@ -140,6 +141,7 @@ def _job_fields(job: JobView, obstacle: str | None) -> Iterator[tuple[str, objec
     yield "state", " ".join(_describe_state(job, can_retry=obstacle is None))
     yield "no retry", obstacle
     yield "reason", format_reason(job.reason)
+    yield "cleanup", describe_cleanup(job)
     yield "stopping", describe_stopping(job)
     yield "removed", describe_removal(job)
     if job.progress is not None:

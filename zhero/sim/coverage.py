@@ -213,6 +213,7 @@ ADDED_SITUATIONS = {
         "wait for a message timed out",
         "unread message became a failed job",
         "unread message logged",
+        "cleanup job enqueued",
     ),
     "children": (
         "outcome of a child saved",

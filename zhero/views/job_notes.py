@@ -27,6 +27,11 @@ def describe_stopping(job: JobView) -> str | None:
     return None
 
 
+def describe_cleanup(job: JobView) -> str | None:
+    """Explain a cleanup job, which nobody has enqueued."""
+    return None if job.cleanup_of is None else f"it runs the cleanup of the cancelled job {job.cleanup_of}"
+
+
 def describe_missing_result(job: JobView) -> str | None:
     """Explain why the view of a job that has succeeded has no result."""
     if job.stage != "succeeded" or job.has_result:

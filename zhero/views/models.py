@@ -16,6 +16,7 @@ from ..codec.sensitive import is_sensitive_job
 from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import is_suspension
+from ..core.schema.cleanups import cancelled_job_of
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.losses import ShardLoss
 from ..core.schema.members import Incarnation, MemberState
@@ -166,6 +167,7 @@ class JobView:
         children: The number of the job's children in each `stage`, such as `{"running": 2, "succeeded": 58}`. A child
             that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, for an unfinished or failed
             job.
+        cleanup_of: For an unfinished or failed cleanup job, the id of the cancelled job whose cleanup it runs.
     """
 
     id: str
@@ -205,6 +207,7 @@ class JobView:
     silent: tuple[str, ...] = ()
     has_result: bool = False
     children: Mapping[str, int] = field(default_factory=dict[str, int])
+    cleanup_of: str | None = None
 
     @property
     def stage(self) -> JobStage:
@@ -264,6 +267,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         expires_at=to_datetime(info.expires_at_ms),
         omitted_params_bytes=info.omitted_params_bytes,
         is_cancel_requested=info.is_cancel_requested,
+        cleanup_of=cancelled.job_id if (cancelled := cancelled_job_of(info.carried)) else None,
     )
 
 

@@ -23,7 +23,13 @@ from ..queries.stage_counts import count_jobs
 from ..streams.snapshot import current_parts
 from ..streams.texts import to_text
 from ..views.durable_steps import DurableStepView
-from ..views.job_notes import NOT_IN_HISTORY, describe_missing_result, describe_removal, describe_stopping
+from ..views.job_notes import (
+    NOT_IN_HISTORY,
+    describe_cleanup,
+    describe_missing_result,
+    describe_removal,
+    describe_stopping,
+)
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, limit_overrides, task_screens
 from .messages import Query, parse_timestamp
@@ -197,6 +203,7 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     )
     return {
         "job": {**truncate(shown, DETAIL_MAX_LENGTH), "id": job_id},
+        "cleanup": describe_cleanup(view),
         "stopping": describe_stopping(view),
         "removal": describe_removal(view),
         "retry_obstacle": await retry_obstacle(hub, view),

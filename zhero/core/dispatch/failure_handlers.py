@@ -1,4 +1,4 @@
-"""Ends jobs: decides their final status, which of them are kept as failed jobs, and which get an `on_failure` job.
+"""Ends jobs: decides their final status, which are kept as failed jobs, and which leave another job behind.
 
 The history, the counters and the workflows follow the entries that `append_final` appends.
 
@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import reduce
 
 from ..replication.log import ShardLog
+from ..schema.cleanups import is_cleanup
 from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.idempotency import salt_of, salted
 from ..schema.ids import JobId, display_id, failure_job_id
@@ -30,22 +31,27 @@ from ..schema.values import (
     is_expired_retry,
 )
 from ..schema.versions import NO_VERSION
+from .cleanups import cleanup_jobs
 from .remains import append_with, parcels_at_end
 
 SHORT_MESSAGE_MAX_LENGTH = 200
 """The length up to which a failed job keeps its error message on a node that has reached `max_bytes`."""
 _NOT_KEPT = "(not kept, because the node had reached max_bytes)"
 _RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
-_MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
+_MAY_LEAVE_JOBS = (Status.LOST, Status.SKIPPED, Status.CANCELLED)
 
 
-def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
-    """End jobs. A job of a `Done` entry becomes a failed job instead if its outcome needs a person's attention."""
+def append_final(log: ShardLog, entry: MarkedFailed | Done, last_run: Outcome | None = None) -> None:
+    """End jobs. A job of a `Done` entry becomes a failed job instead if its outcome needs a person's attention.
+
+    Args:
+        last_run: If the entry cancels one job whose run has just postponed it, the outcome of that run.
+    """
     if isinstance(entry, MarkedFailed):
         _mark_failed(log, entry)
         return
     for outcome in entry.outcomes:
-        if outcome.status in _MAY_BE_FAILURES:
+        if outcome.status in _MAY_LEAVE_JOBS:
             break
     else:
         append_with(log, entry, parcels_at_end(log, entry))
@@ -57,7 +63,7 @@ def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
         else:
             _mark_failed(log, MarkedFailed(job, failure, entry.at_ms))
     if done:
-        _append_with_handlers(log, replace(entry, jobs=list(done), outcomes=list(done.values())))
+        _append_with_handlers(log, replace(entry, jobs=list(done), outcomes=list(done.values())), last_run)
 
 
 def last_failure(record: JobRecord) -> Outcome | None:
@@ -93,15 +99,16 @@ def _mark_failed(log: ShardLog, entry: MarkedFailed) -> None:
     _append_with_handlers(log, entry)
 
 
-def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done) -> None:
+def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done, last_run: Outcome | None = None) -> None:
     if isinstance(entry, MarkedFailed):
         failed = [] if entry.outcome.is_expired else [(entry.job, entry.outcome)]
     else:
         failed = [item for item in zip(entry.jobs, entry.outcomes, strict=True) if item[1].status is Status.LOST]
     puts = [put for job, outcome in failed if (put := _handler_job(log, job, outcome, entry.at_ms)) is not None]
+    puts += cleanup_jobs(log.shard, entry, last_run) if isinstance(entry, Done) else []
     stored = _within_max_bytes(log, entry) if isinstance(entry, MarkedFailed) else entry
     append_with(log, stored, puts + parcels_at_end(log, stored))
-    log.shard.failure_jobs += [(put.jobs[0][0], put.header) for put in puts]
+    log.shard.caused_jobs += [(put.jobs[0][0], put.header) for put in puts]
 
 
 def _within_max_bytes(log: ShardLog, entry: MarkedFailed) -> MarkedFailed:
@@ -119,7 +126,7 @@ def _within_max_bytes(log: ShardLog, entry: MarkedFailed) -> MarkedFailed:
 def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put | None:
     shard = log.shard
     record = shard.jobs.record(job)
-    if record is None:
+    if record is None or is_cleanup(record.header):
         return None
     policy = shard.queue.policies.get(record.header.task)
     handler = record.header.on_failure if policy is None else policy.on_failure

@@ -84,7 +84,7 @@ class Shard:
         self.live, self.record_of, self.is_transferring = self.jobs.live, self.jobs.record_of, self.jobs.is_transferring
         self._checked_state: tuple[int, ...] = ()  # summary of the state at the last `check`
         self.moved_jobs: list[JobId] = []  # jobs moved to other primaries since the engine last read this list
-        self.failure_jobs: list[tuple[JobId, Header]] = []  # `on_failure` jobs that the engine has not counted yet
+        self.caused_jobs: list[tuple[JobId, Header]] = []  # `on_failure` and cleanup jobs that are not counted yet
         # The entries of a batch whose last entry has not arrived. A batch is atomic, so its jobs are added only then.
         self.open_batch: list[Put] = []
 

@@ -134,9 +134,9 @@ class Compaction:
         self.bytes += 100
         if isinstance(entry, Put):
             self._track_new([job for job, _ in entry.jobs], is_delayed=entry.due_at_ms > 0)
-            self.bytes += 25 * len(entry.jobs) + params_bytes(entry.jobs)
+            self.bytes += 25 * len(entry.jobs) + params_bytes(entry.jobs) + len(entry.checkpoint)
             if entry.mailbox.size:
-                self._track_letters([*entry.mailbox], len(entry.checkpoint))
+                self._track_letters([*entry.mailbox], 0)
         elif isinstance(entry, Delivered):
             changed[entry.job] = None
             self._track_letters(entry.letters, 400)

@@ -37,7 +37,8 @@ class Put:
             the id of the intake.
         is_series: Whether the jobs have consecutive positions, of which `position` is the last, instead of sharing one.
         mailbox: The letters with which each job begins.
-        checkpoint: For a parcel, the step record of the job that has had its letters.
+        checkpoint: For a parcel, the step record of the job that has had its letters. For a cleanup job, that of the
+            cancelled job.
     """
 
     header: Header

@@ -127,6 +127,11 @@ def failure_job_id(failed: JobId, attempt: int) -> JobId:
     return _digest(b"failure", failed.to_bytes(16), attempt.to_bytes(8))
 
 
+def cleanup_job_id(idempotency_key: bytes) -> JobId:
+    """Return the id of the cleanup job for the cancelled job with this key. It is always `is_derived`."""
+    return JobId(_digest(b"cleanup", idempotency_key) | 1 << 63)
+
+
 def reissued_id(job: JobId, called_at_ms: int) -> JobId:
     """Return the id of the job for a call that was merged into `job` after `job` had finished elsewhere."""
     return _digest(b"reissued", job.to_bytes(16), str(called_at_ms).encode())

@@ -22,7 +22,7 @@ from .mail import NO_MAIL, Mailbox
 from .members import Incarnation
 from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
-from .values import JOB_LOST, Failure, Header, JobState, Outcome, Status
+from .values import JOB_LOST, SUSPENSION_KINDS, Failure, Header, JobState, Outcome, Status
 from .versions import NO_VERSION, Version
 
 PREFIX_BYTES = 16
@@ -108,6 +108,11 @@ class JobRecord:
     def copy(self) -> JobRecord:
         """Return a shallow copy. `replace` is five times as slow."""
         return JobRecord(*_record_values(self))
+
+    def forget_suspension(self) -> None:
+        """Clear the outcome if it is a suspension, because the step record no longer ends at that wait."""
+        if self.outcome is not None and self.outcome.failure and self.outcome.failure.kind in SUSPENSION_KINDS:
+            self.outcome = None
 
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""

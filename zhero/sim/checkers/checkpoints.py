@@ -34,6 +34,10 @@ class CheckpointChecker:
         """Record that a run has sent a checkpoint."""
         self._saved.setdefault(call.job, []).append(self._checkpoint_after(call))
 
+    def on_inherited(self, job: JobId, checkpoint: bytes) -> None:
+        """Record the step record with which a cleanup job begins."""
+        self._saved.setdefault(job, []).append(checkpoint)
+
     def _checkpoint_after(self, call: SaveCheckpoint) -> bytes:
         if not call.offset:
             return call.state

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from ...core.api.gather import CLUSTER_QUERIES
 from ...core.limits import Limits
+from ...core.schema.cleanups import is_cleanup
 from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFailed, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
@@ -27,6 +28,7 @@ from .broadcasts import BroadcastChecker
 from .changes import ChangeChecker
 from .checkpoints import CheckpointChecker
 from .children import ChildChecker
+from .cleanups import CleanupChecker
 from .copies import JobCopies
 from .crashes import CrashChecker
 from .definitions import DefinitionHistory
@@ -125,6 +127,7 @@ class ClusterChecker:
         self.failure_handler_checker = FailureHandlerChecker(specs, histories, coverage)
         self.message_checker = MessageChecker(histories, staleness, limit_checker, coverage)
         self.child_checker = ChildChecker(histories, staleness, self.loss_checker, coverage)
+        self.cleanup_checker = CleanupChecker(histories, self.checkpoint_checker, self.loss_checker, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -185,6 +188,7 @@ class ClusterChecker:
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         self.failure_handler_checker.after_step(node, step)
+        self.cleanup_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
         self.message_checker.after_step(step)
         self.child_checker.after_step(step)
@@ -300,11 +304,12 @@ class ClusterChecker:
         if step.method == ACCEPTED_LOCALLY:
             raise InvariantViolation(f"P7: {node.address} accepted a job locally while its disk is full")
         for _, entry in step.entries:
-            # Existing schedules keep running, a job that fails gets its handler, and one that ends leaves its parcels.
-            # The jobs of the intake were accepted earlier.
+            # Existing schedules keep running, a job that fails gets its handler, and one that ends leaves its parcels
+            # and its cleanup job. The jobs of the intake were accepted earlier.
             if isinstance(entry, Put) and not (
                 entry.position
                 or entry.header.task in (SCHEDULE_TASK, MESSAGE_TASK)
+                or is_cleanup(entry.header)
                 or self.failure_handler_checker.is_handler(entry.header.task)
             ):
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from ...core.schema.cleanups import is_cleanup
 from ...core.schema.continuations import continuation_of, fresh_start_in
 from ...core.schema.values import Run
 from ..coverage import count_exemption
@@ -30,7 +31,8 @@ class GenerationChecker:
                 begun.
         """
         generation = generation_of(run)
-        if generation and all(generation_of(earlier.run) != generation for earlier in history.runs):
+        is_new = all(generation_of(earlier.run) != generation for earlier in history.runs)
+        if generation and is_new and not is_cleanup(run.header):  # A cleanup job begins in that of the cancelled job.
             if not any(
                 _has_continued(earlier) and generation_of(earlier.run) == generation - 1 for earlier in history.runs
             ):

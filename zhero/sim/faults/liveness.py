@@ -263,6 +263,7 @@ class LivenessPhase:
         loss_checker.check(simulation.live_nodes)
         cluster_checker.message_checker.check_all_settled(simulation.live_nodes, simulation.now_us)
         cluster_checker.failure_handler_checker.check_failed_jobs(simulation.live_nodes)
+        cluster_checker.cleanup_checker.check_none_lost(simulation.live_nodes)
         unanswered = reply_checker.find_unanswered(simulation.live_nodes)
         if unanswered is not None:
             raise InvariantViolation(*unanswered)

@@ -15,6 +15,7 @@ from random import Random
 
 from ...codec.values import encode
 from ...core.schema.batching import slots_for
+from ...core.schema.cleanups import is_cleanup
 from ...core.schema.ids import JobId
 from ...core.schema.requests import SaveCheckpoint
 from ...core.schema.values import (
@@ -247,7 +248,7 @@ class SimExecutor:
         sim_task = self._sim_tasks[run.header.task]
         duration_ms, finished = sim_task.draw_run(run, self._rng)
         part_us = (duration_ms * 1000 + self._rng.randint(0, 999)) // (sim_task.checkpoints + 1)
-        if sim_task.uses_mail and run.header.task in TASK_CODE:
+        if sim_task.uses_mail and run.header.task in TASK_CODE and not is_cleanup(run.header):
             self._run_code(run, sim_task, finished, part_us)
         else:
             self._continue_run(run, finished, part_us, sim_task.checkpoints)

@@ -127,6 +127,7 @@ export const job = {
         h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(data)] : null, copyButton(job))),
       h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
       data.silent?.length ? h("p", { class: "note wait" }, `No reply from ${data.silent.join(", ")}: the job's state may be out of date.`) : null,
+      data.cleanup ? panel("Cleanup job", h("p", {}, sentence(data.cleanup))) : null,
       data.stopping ? panel("Why it is still running", h("p", {}, sentence(data.stopping))) : null,
       [data.removal, data.retry_obstacle, data.member_retries].filter(Boolean).map((note) => h("p", { class: "note wait" }, sentence(note))),
       job.reason ? panel(job.stage === "cancelled" ? "Why it was cancelled" : "Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,

@@ -203,7 +203,8 @@ class Dispositions:
         if outcome.is_expired and not record.cancel_requested:
             append_final(log, Done([job], [EXPIRED], now_ms))
         elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
-            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms))
+            last_run = outcome if runs_again and outcome.failure is not None else None  # An interruption has no error.
+            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms), last_run)
         elif runs_again:
             self._postpone(log, record, report, now_ms)
         else:

@@ -65,9 +65,9 @@ class FinishedJobs:
         if not log.shard.endings.finished:
             return False
         finished, log.shard.endings.finished = log.shard.endings.finished, []
-        has_progressed = bool(log.shard.failure_jobs)
+        has_progressed = bool(log.shard.caused_jobs)
         if has_progressed:
-            self._count_failure_jobs(log.shard)
+            self._count_caused_jobs(log.shard)
         for finished_job in finished:
             if isinstance(finished_job, FinishedBatch):
                 self._process_batch(log, finished_job)
@@ -119,8 +119,8 @@ class FinishedJobs:
         if self.record_interruption is not None:
             self.record_interruption(record, cause, node)
 
-    def _count_failure_jobs(self, shard: Shard) -> None:
-        jobs, shard.failure_jobs = shard.failure_jobs, []
+    def _count_caused_jobs(self, shard: Shard) -> None:
+        jobs, shard.caused_jobs = shard.caused_jobs, []
         for job, header in jobs:
             self._waiters.by_task[header.task]["enqueued"] += 1
             if self._effects.listening:

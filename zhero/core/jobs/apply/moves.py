@@ -84,6 +84,8 @@ def _import_limits(shard: ShardParts, chunk: Chunk) -> None:
 def _import_progress(shard: ShardParts, progress: JobProgress) -> None:
     record = shard.jobs.ensure_record(progress.job)
     shard.jobs.bytes -= record.size
+    if progress.checkpoint != record.checkpoint:
+        record.forget_suspension()
     record.checkpoint, record.checkpoint_version = progress.checkpoint, progress.checkpoint_version
     record.progress_version = progress.version
     record.outcome = progress.outcome or record.outcome

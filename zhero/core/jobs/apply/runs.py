@@ -85,10 +85,12 @@ def apply_checkpoint(shard: ShardParts, entry: CheckpointSaved) -> None:
     if entry.offset not in (0, len(record.checkpoint)):  # A damaged journal can lack an earlier append.
         raise shard.jobs.bug(f"job {entry.job:032x} lacks the checkpoint that an append continues")
     checkpoint = record.checkpoint + entry.state if entry.offset else entry.state
-    shard.jobs.bytes += len(checkpoint) - len(record.checkpoint)
+    shard.jobs.bytes -= record.size
     record.checkpoint = checkpoint
     if entry.state or not entry.offset:  # In a merge, an empty append must not win over steps saved elsewhere.
         record.checkpoint_version = record.progress_version = shard.version
+        record.forget_suspension()
+    shard.jobs.bytes += record.size
     # A job that makes progress between deaths is never poisoned. Until it recovers, it waits after each of them.
     record.crash_count = min(record.crash_count, 1)
     if entry.has_recovered:

@@ -2,7 +2,6 @@
 
 from itertools import groupby
 
-from ...rules.search import is_suspension
 from ...schema.entries import Due, FailedJobRemoved, HoldEnded, Replaced, Revived
 from ...schema.ids import NO_JOB
 from ...schema.records import JobRecord
@@ -63,8 +62,7 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
     shard.queue.withdraw(record, keeps_position=not due_at_ms)
     shard.jobs.bytes -= record.size
     record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
-    if record.outcome is not None and is_suspension(record.outcome.failure):  # Its steps no longer exist.
-        record.outcome = None
+    record.forget_suspension()
     if shard.jobs.external_ids is not None:
         shard.jobs.external_ids.add([(job, entry.params)])
     if entry.header is not None:
