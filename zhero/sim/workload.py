@@ -130,6 +130,7 @@ class SimOptions:
 _TEXTS = tuple("x" * length for length in (0, 3, 40, 300))
 _OVERRIDDEN_TEXTS = _TEXTS[1:3]  # The limiter stores the second as a hash.
 _OVERRIDDEN_LIMITS = ("tenants", "tenants", "tenants", "quota()", "quota()", "free()", "free()", "shared", "gpu")
+_NEXT_RUNS_MAX_COUNT = 3
 _FLOODS_MAX_COUNT = 6
 """The maximum number of very large batches of jobs that one simulation enqueues.
 
@@ -180,6 +181,9 @@ class Workload:
         self._long_delayed: list[JobId] = []
         self._delayed: deque[JobId] = deque(maxlen=8)  # recent jobs that were seen to have a delay
         self._long_paused: list[str] = []
+        self._next_run: JobId | None = None  # the next run of a periodic task, which the next call cancels
+        # Only the model checks such a cancellation, and few seeds use it. Random cancellations rarely come in time.
+        self._next_runs_left = _NEXT_RUNS_MAX_COUNT if is_single_node and not features else 0
         self._dead: deque[JobId] = deque(maxlen=10)
         # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
         self._sent: dict[IdSource, deque[Enqueue | ChangeSchedule]] = {}
@@ -262,6 +266,9 @@ class Workload:
 
     def draw(self, ids: IdSource) -> Call:
         """Return a random next call for a caller. New jobs take their ids from `ids`."""
+        if (job := self._next_run) is not None:
+            self._next_run, self._next_runs_left = None, self._next_runs_left - 1
+            return CancelJob(job)
         (generator,) = self._rng.choices(self._generators, self._weights)
         call = generator(ids)
         if isinstance(call, Enqueue | ChangeSchedule):
@@ -278,6 +285,9 @@ class Workload:
                 self._long_delayed += answer.jobs
         elif isinstance(answer, JobList):
             self._delayed.extend([info.job for info in answer.jobs if info.state is JobState.DELAYED and info.attempt])
+            next_runs = [it for it in answer.jobs if it.number and it.state is JobState.DELAYED and not it.attempt]
+            if next_runs and self._next_runs_left:
+                self._next_run = next_runs[-1].job
             for info in answer.jobs[:5]:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 

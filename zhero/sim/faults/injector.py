@@ -18,6 +18,8 @@ _FIREWALL_MS = (50, 900)
 """The shortest and the longest time for which a simulated firewall refuses connections."""
 # Two firewall faults closer together than this could legitimately be mistaken for a death.
 _FIREWALL_GAP_US = 5_000_000
+_FIRST_SWIZZLE_MS = 6_000
+"""The latest time of the first swizzle. Few seeds have this fault, and its mean interval can exceed the load phase."""
 
 
 class FaultInjector:
@@ -54,6 +56,8 @@ class FaultInjector:
         self._active = True
         for kind, mean_ms in self._simulation.scenario.faults.items():
             self._simulation.repeat_while(lambda: self._active, self._injectors[kind], mean_ms, self._rng)
+        if "swizzle" in self._simulation.scenario.faults:
+            self._call_later_ms(_FIRST_SWIZZLE_MS, self._swizzle_at_least_once)
 
     def stop(self) -> None:
         """Stop injecting new faults. Faults that are already active continue until their scheduled end."""
@@ -293,6 +297,10 @@ class FaultInjector:
     def _flap_once(self, first: str, second: str) -> None:
         if self._active:
             self._cut_both_ways(first, second, 1_000)
+
+    def _swizzle_at_least_once(self) -> None:
+        if self._active and not self._coverage["swizzle"]:
+            self._swizzle()
 
     def _swizzle(self) -> None:
         """Isolate several addresses one after another, and reconnect them in a different order."""
