@@ -23,6 +23,8 @@ from zhero.core.effect_buffer import EffectBuffer
 from zhero.core.engine import Engine
 from zhero.core.failover import hold_rules, workers
 from zhero.core.failover.hold import Hold
+from zhero.core.failover.reconcile import _ChunkMerge
+from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.jobs import lineage
 from zhero.core.jobs.limiter import Limiter
 from zhero.core.jobs.queue import JobQueue
@@ -33,22 +35,28 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.rounds import Rounds
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.effects import Effect, Reply, Start
-from zhero.core.schema.entries import Entry, HoldEnded, Replaced
+from zhero.core.schema.entries import Entry, HoldEnded, Put, Replaced
 from zhero.core.schema.events import ProcessPaused
-from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.ids import JobId, child_key, is_child_key, keyed_id
+from zhero.core.schema.mail import Letter, LetterKind
 from zhero.core.schema.members import MemberState
 from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import (
     ActionResult,
     AwaitResult,
     Call,
+    ChildAction,
     DiscardFailedJob,
     Enqueue,
     FindJob,
     Leave,
     Refusal,
     Refused,
+    SendMail,
+    TendChildren,
 )
+from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
 from zhero.core.schema.values import JobState, Run, TaskSpec
 from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.coverage import exemptions_in
@@ -342,6 +350,65 @@ def return_with_a_forgotten_workflow() -> None:
         check_for_stale_state(return_with_finished_workflow(monkeypatch)[0])
 
 
+def enqueue_child(script: Script, name: str, parent: JobId) -> JobId:
+    child = keyed_id("quick", key := child_key("parent", bytes(8)))
+    script.call(
+        name, Enqueue("quick", [(child, encode({"generation": 0}, "params"))], keyed=True, key=key, parent=parent)
+    )
+    return child
+
+
+def merge_a_child_into_an_owner_that_lacks_it(*, is_cancelled: bool) -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], workers=0, limits=Limits(backups=0))
+    script.form_cluster("a", "b", "c")
+    parent = script.enqueue("b", QUICK)
+    child = enqueue_child(script, "a", parent)
+    script.kill("a")
+    script.wait_until(script.owners)
+    if is_cancelled:
+        script.call("b", TendChildren(ChildAction.CANCEL, [(child, parent)]))
+    script.start("a")
+    script.wait(seconds=15)
+    script.set_workers("b", 1)
+    script.finish()
+    script.expect(script.has_succeeded(child) != is_cancelled, "P3: only a child that was not cancelled runs", child)
+
+
+def cancel_a_child_behind_a_partition() -> None:
+    """The child never meets the cancellation that the other side of a partition has stored."""
+    script = Script("a", "b", tasks=[QUICK], workers=0, limits=Limits(backups=0))
+    script.form_cluster("a", "b")
+    script.cut("a", "b")
+    script.wait_until(lambda: len(script.owners()) == 2)
+    parent = script.enqueue("a", QUICK)
+    child = enqueue_child(script, "a", parent)
+    script.wait(seconds=1)
+    script.call("b", TendChildren(ChildAction.CANCEL, [(child, parent)]))
+    script.set_workers("a", 1)
+    script.wait(seconds=1)
+    assert script.simulation.cluster_checker is not None
+    script.simulation.cluster_checker.loss_checker.check(script.simulation.live_nodes)
+
+
+def use_a_full_disk(call_for: Callable[[JobId], Call]) -> None:
+    script = Script("a", tasks=[QUICK], workers=0)
+    script.start("a")
+    job = script.enqueue("a", QUICK)
+    script.disk("a").is_full = True
+    script.send("a", Enqueue("quick", [(script.new_job("a"), NO_PARAMS)]))
+    script.wait(seconds=2)
+    script.send("a", call_for(job))
+    script.wait(seconds=1)
+
+
+def new_message(job: JobId) -> Call:
+    return SendMail(job, [Letter(LetterKind.QUEUED, JobId(1), "item", value=encode(1, "message"))])
+
+
+def old_message(job: JobId) -> Call:
+    return Enqueue(MESSAGE_TASK, [(JobId(job + 99), NO_PARAMS)])
+
+
 # --- bugs -------------------------------------------------------------------------------------------------------------
 
 
@@ -424,6 +491,21 @@ def forget_to_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     )(monkeypatch)
 
 
+def drop_children(original: Any, log: ShardLog, entry: Entry) -> None:
+    if not (isinstance(entry, Put) and is_child_key(entry.header.key)):
+        original(log, entry)
+
+
+def merge_no_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the jobs of the source, and claim its log nevertheless."""
+    wrap(_ChunkMerge, "_new_part", lambda original, merge, finished: Chunk())(monkeypatch)
+    wrap(ShardMerge, "_exclude_skipped", lambda original, merge, chunk: None)(monkeypatch)
+
+
+def ignore_disk_for_messages(check: Any, admission: Admission, count: int, *arguments: Any) -> Refused | None:
+    return check(admission, count, *arguments) if count else None
+
+
 @dataclass(frozen=True, slots=True)
 class HiddenBug:
     """A bug, a script that triggers it, and the start of the violation that a checker must report."""
@@ -434,6 +516,26 @@ class HiddenBug:
 
 
 BUGS = {
+    "a message is accepted on a full disk": HiddenBug(
+        wrap(Admission, "check_capacity", ignore_disk_for_messages),
+        partial(use_a_full_disk, new_message),
+        "P7: a accepted a message while its disk is full",
+    ),
+    "a message job of zhero 0.5.0 is accepted on a full disk": HiddenBug(
+        wrap(Admission, "check_capacity", ignore_disk_for_messages),
+        partial(use_a_full_disk, old_message),
+        "P7: a accepted a job while its disk is full",
+    ),
+    "a merge drops a child that was not cancelled": HiddenBug(
+        merge_no_jobs,
+        partial(merge_a_child_into_an_owner_that_lacks_it, is_cancelled=False),
+        "P1: shard delayed of . treats an unfinished job as finished",
+    ),
+    "a child is lost without having met its cancellation": HiddenBug(
+        wrap(ShardLog, "append", drop_children),
+        cancel_a_child_behind_a_partition,
+        "P1: a job accepted by a is lost",
+    ),
     "in_order runs the newest job first": HiddenBug(
         wrap(JobQueue, "age_of", newest_first), queue_jobs_in_order, "P2: a job with `in_order` has overtaken"
     ),
@@ -526,6 +628,10 @@ def test_checker_reports_the_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("name", BUGS)
 def test_script_passes_without_the_bug(name: str) -> None:
     BUGS[name].script()
+
+
+def test_merge_may_drop_a_child_that_the_owner_has_cancelled_without_having_it() -> None:
+    merge_a_child_into_an_owner_that_lacks_it(is_cancelled=True)
 
 
 def test_job_that_is_enqueued_again_after_its_id_has_expired_is_a_counted_exemption() -> None:

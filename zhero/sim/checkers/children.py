@@ -9,9 +9,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from ...codec.values import decode
+from ...core.jobs.shard import Shard
 from ...core.schema.continuations import continuation_of
 from ...core.schema.entries import CancelRequested, Done, Entry, FailedJobRemoved, Imported, Replaced
 from ...core.schema.ids import JobId, is_child_key
+from ...core.schema.members import NO_TERM
 from ...core.schema.parcels import ParcelAction, parcel_in
 from ...core.schema.records import JobRecord
 from ...core.schema.requests import ChildAction, Enqueue, TendChildren
@@ -34,6 +36,12 @@ def stored_records(nodes: Iterable[SimNode]) -> list[tuple[SimNode, JobRecord]]:
     return [(node, record) for node, store in stores for record in (*store.records.values(), *store.dead.values())]
 
 
+def has_cancelled(shard: Shard, job: JobId) -> bool:
+    """Return whether a shard has the result of a cancelled job in place of the job."""
+    outcome = shard.results.outcome(job)
+    return job not in shard and outcome is not None and outcome.status is Status.CANCELLED
+
+
 @dataclass(slots=True)
 class _Child:
     parent: JobId
@@ -53,11 +61,12 @@ class ChildChecker:
         self._losses = losses
         self._coverage = coverage
         self._children: dict[JobId, _Child] = {}
-        # The cancelled jobs that are no known children yet, each with whether only a result shows that.
-        self._cancelled: dict[JobId, bool] = {}
+        # The cancelled jobs that are no known children yet, each with the time at which an owner has stored the
+        # cancellation without having the job, or 0.
+        self._cancelled: dict[JobId, int] = {}
         self._generations: dict[JobId, int] = {}  # parent -> the latest generation that any primary has logged
 
-    def after_step(self, step: TraceStep) -> None:
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record new children and ended parents, and check each cancellation. Call this after the step is recorded.
 
         Raises:
@@ -73,10 +82,22 @@ class ChildChecker:
                     self._children[job].is_given_up = True
         for _, entry in step.entries:
             self._record_generations(entry)
-            self._cancelled |= dict.fromkeys(_cancelled_by(entry), isinstance(entry, Imported))
+            is_forestalling = isinstance(entry, Imported) and entry.source.term == NO_TERM
+            for job in _cancelled_by(entry):
+                self._cancelled[job] = self._cancelled.get(job) or step.at_us * is_forestalling
         for job in [job for job in self._cancelled if job in self._children]:
-            self._histories.jobs[job].is_forestalled |= self._cancelled.pop(job)
+            history, forestalled_us = self._histories.jobs[job], self._cancelled.pop(job)
+            history.forestalled_us = history.forestalled_us or forestalled_us
             self._on_cancelled(job, step.at_us)
+        self._record_dropped(node, step)
+
+    def _record_dropped(self, node: SimNode, step: TraceStep) -> None:
+        """Record the children that a merge has brought to an owner which had cancelled them before."""
+        if (log := node.engine.status.shards.delayed) is None:
+            return
+        merged = [item[0] for _, entry in step.entries if isinstance(entry, Imported) for item in entry.chunk.origins]
+        for history in [self._histories.jobs[job] for job in merged if job in self._children]:
+            history.was_dropped |= bool(history.forestalled_us) and has_cancelled(log.shard, history.job)
 
     def _record_generations(self, entry: Entry) -> None:
         if isinstance(entry, Done):

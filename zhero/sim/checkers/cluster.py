@@ -16,6 +16,7 @@ from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFailed, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.overrides import SetLimit
+from ...core.schema.parcels import parcel_in
 from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint, SendMail, TendChildren
 from ...core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
@@ -44,7 +45,7 @@ from .job_history import JobHistories, ObservedRun
 from .limits import LimitChecker
 from .loss_reports import LossReportChecker
 from .losses import LossChecker
-from .messages import MessageChecker
+from .messages import MessageChecker, letters_in
 from .occurrences import OccurrenceChecker
 from .order import OrderChecker
 from .origins import OriginChecker
@@ -191,7 +192,7 @@ class ClusterChecker:
         self.cleanup_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
         self.message_checker.after_step(step)
-        self.child_checker.after_step(step)
+        self.child_checker.after_step(node, step)
         self.precondition_checker.after_step(node, step)
         self._repeated_calls.after_step(node, step)
         self.limit_checker.after_step(node, step)
@@ -300,7 +301,7 @@ class ClusterChecker:
                     self._coverage["handoff in chunks" if is_for_source else "takeover in chunks"] += 1
 
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
-        """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
+        """Check that a node with a full disk accepts no new job and no new message. Running jobs may still finish."""
         if step.method == ACCEPTED_LOCALLY:
             raise InvariantViolation(f"P7: {node.address} accepted a job locally while its disk is full")
         for _, entry in step.entries:
@@ -308,11 +309,14 @@ class ClusterChecker:
             # and its cleanup job. The jobs of the intake were accepted earlier.
             if isinstance(entry, Put) and not (
                 entry.position
-                or entry.header.task in (SCHEDULE_TASK, MESSAGE_TASK)
                 or is_cleanup(entry.header)
+                or entry.header.task == SCHEDULE_TASK
+                or (entry.header.task == MESSAGE_TASK and parcel_in(entry.header, ()) is not None)
                 or self.failure_handler_checker.is_handler(entry.header.task)
             ):
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
+            for letter in filter(self.message_checker.is_new, letters_in(entry)):
+                raise InvariantViolation(f"P7: {node.address} accepted a message while its disk is full", letter.id)
             self._coverage["job finished on a full disk"] += isinstance(entry, Done)
 
     def _count_event(self, node: SimNode, event: object) -> None:

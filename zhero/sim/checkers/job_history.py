@@ -137,7 +137,8 @@ class JobHistory:
         cancel_requested_us: The time of the first cancel call.
         was_discard_requested: Whether a call has tried to discard the job.
         was_in_doubt: Whether the job has been in doubt. Discarding such a job cancels it.
-        is_forestalled: Whether an owner has stored the cancellation of this child without having the job.
+        forestalled_us: When an owner first stored the cancellation of this child without having the job.
+        was_dropped: Whether a merge has dropped a copy of this child because of that cancellation.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
         revived_us: The time of the last successful call to revive the job.
         revival_requested_us: The time of the last call to revive the job. If a primary revives the job while the call
@@ -178,7 +179,8 @@ class JobHistory:
     cancel_requested_us: int = 0
     was_discard_requested: bool = False
     was_in_doubt: bool = False
-    is_forestalled: bool = False
+    forestalled_us: int = 0
+    was_dropped: bool = False
     cancelled_us: int = 0
     revived_us: int = 0
     revival_requested_us: int = 0

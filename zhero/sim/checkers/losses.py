@@ -103,8 +103,8 @@ class LossChecker:
     def _on_lost(self, history: JobHistory) -> None:
         if history.recorded_us:
             return  # the job finished, but its primary died before announcing that
-        if history.is_forestalled:
-            return  # `children.py` has checked the cause
+        if history.was_dropped or 0 < history.forestalled_us <= history.accepted_us:
+            return  # the child has met its earlier cancellation, whose cause `children.py` has checked
         if self._may_forget_revival(history):  # it became a failed job again, and may have been deleted
             count_exemption(self._coverage, "the retry of a failed job was lost", "a primary died or was replaced")
             return

@@ -10,14 +10,14 @@ The value of a message identifies it.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from ...codec.step_record import CallId, read_entries
 from ...core.limits import Limits
 from ...core.schema.continuations import fresh_start_in
 from ...core.schema.effects import Emit
-from ...core.schema.entries import CheckpointSaved, Put
+from ...core.schema.entries import CheckpointSaved, Delivered, Entry, Put
 from ...core.schema.events import MessagesUnread
 from ...core.schema.ids import JobId
 from ...core.schema.mail import MESSAGE_KINDS, Letter, LetterKind
@@ -33,12 +33,20 @@ from .job_history import JobHistories
 from .staleness import Staleness
 
 
+def letters_in(entry: Entry) -> Iterable[Letter]:
+    """Return the letters that an entry adds to a job, or stores with a new one."""
+    if isinstance(entry, Delivered):
+        return entry.letters
+    return entry.mailbox if isinstance(entry, Put) else ()
+
+
 @dataclass(slots=True)
 class _Message:
     """What has become of one message.
 
     Attributes:
         job: The job to which the message was sent. With a custom id, that is the first job with the id.
+        is_stored: Whether a primary has logged the message.
         is_taken: Whether a primary has logged a step with the message.
         is_settled: Whether a job has received the message, or a failed job keeps it.
         takers: The jobs and calls whose steps with this message were confirmed, each with the time.
@@ -48,6 +56,7 @@ class _Message:
     letter: Letter
     calls_count: int = 0
     accepted_us: int = 0
+    is_stored: bool = False
     is_taken: bool = False
     is_settled: bool = False
     takers: dict[tuple[JobId, CallId], int] = field(default_factory=dict[tuple[JobId, CallId], int])
@@ -76,6 +85,9 @@ class MessageChecker:
         if not self._messages:
             return
         for _, entry in step.entries:
+            for letter in filter(self.is_new, letters_in(entry)):
+                if (message := self._messages.get(letter.value)) is not None:
+                    message.is_stored = True
             if isinstance(entry, CheckpointSaved):
                 for message, _ in self._taken_in(entry.job, entry.state.removeprefix(STEP_RECORD_PREFIX)):
                     message.is_taken = True
@@ -89,6 +101,11 @@ class MessageChecker:
             if isinstance(effect, Emit) and isinstance(event := effect.event, MessagesUnread):
                 start = self._histories.starts.get(event.key)
                 self._logged[event.job if start is None else start.jobs[0][0]] += event.count - event.kept
+
+    def is_new(self, letter: Letter) -> bool:
+        """Return whether a letter is a message that no primary has logged in an earlier step."""
+        message = self._messages.get(letter.value)
+        return letter.kind in MESSAGE_KINDS and (message is None or not message.is_stored)
 
     def on_answer(self, call: Call, answer: Answer, at_us: int) -> None:
         """Record that a message was accepted, or that a step with a message was confirmed.

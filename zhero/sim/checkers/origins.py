@@ -9,10 +9,11 @@ be exempt.
 from ...core.jobs.lineage import INDEX_BITS, covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted
-from ...core.schema.ids import JobId
+from ...core.schema.ids import JobId, is_child_key
 from ...core.schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
+from .children import has_cancelled
 
 
 class OriginChecker:
@@ -22,6 +23,7 @@ class OriginChecker:
         self._unfinished: dict[JobId, list[int]] = {}  # A repeated enqueue call can give a job several origins.
         self._finished: set[JobId] = set()
         self._parcels: set[JobId] = set()
+        self._children: set[JobId] = set()
         self._transferred: dict[JobId, list[int]] = {}  # The first origins of the unfinished jobs that have left.
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
@@ -37,6 +39,7 @@ class OriginChecker:
             # are the rows in which the owner stages an import.
             if isinstance(entry, Put) and entry.header.task not in (SCHEDULE_TASK, RESTORE_TASK):
                 self._parcels.update(job for job, _ in entry.jobs if entry.header.task == MESSAGE_TASK)
+                self._children.update(job for job, _ in entry.jobs if is_child_key(entry.header.key))
                 origins = shards[name].lineage.origins if name in shards else {}
                 # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
@@ -56,11 +59,16 @@ class OriginChecker:
                 for job in self._parcels.intersection(entry.jobs) if isinstance(entry, Moved) else ():
                     self._unfinished.pop(job, None)
         for name, shard in shards.items() if must_check else ():
-            for job, job_origins in self._unfinished.items():
-                if job not in shard and any(covers(shard.lineage.known, origin) for origin in job_origins):
+            for job, job_origins in [*self._unfinished.items()]:
+                if job in shard or not any(covers(shard.lineage.known, origin) for origin in job_origins):
+                    continue
+                # An owner can cancel a child that it does not have. `children.py` checks the cause.
+                if not (job in self._children and has_cancelled(shard, job)):
                     raise InvariantViolation(
                         f"P1: shard {name} of {node.address} treats an unfinished job as finished", job
                     )
+                del self._unfinished[job]
+                self._finished.add(job)
             for job, job_origins in self._transferred.items():
                 if any(shard.has_finished(job, *divmod(origin, 1 << INDEX_BITS)) for origin in job_origins):
                     raise InvariantViolation(
