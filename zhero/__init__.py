@@ -70,6 +70,7 @@ from .runtime.execution.context import Context, current
 from .steps.continuing import Continue
 from .steps.decorator import step
 from .steps.messages import Message
+from .steps.patches import patched
 from .steps.sleeps import sleep, sleep_sync
 from .streams.emit import emit
 from .streams.part import Part
@@ -184,6 +185,7 @@ __all__ = [
     "serve",
     "sleep",
     "sleep_sync",
+    "patched",
     "step",
     "task",
     "task_from",

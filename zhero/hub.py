@@ -44,6 +44,7 @@ from .queries.rewind import retry_from_step
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .steps.children import invoke
+from .steps.own_calls import enqueue_once
 from .streams.part import Part
 from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
@@ -76,12 +77,19 @@ class Hub(HubBase):
     async def _invoke(self, template: JobTemplate, params: Mapping[str, Any]) -> Any:
         return await invoke(self, template, params)
 
+    async def _submit_once(self, prepared: Prepared) -> list[Job[Any]]:
+        return await enqueue_once(self, prepared)
+
     def _defer(self, prepared: Prepared) -> list[Job[Any]]:
         return defer(self, prepared)
 
     def _defer_call(self, send: Callable[[], object], task: str, job_id: str) -> bool:
         """Call `send` after the commit of the calling thread's Django transaction. Return False if it has none."""
         return defer_call(self, send, task, job_id)
+
+    async def _enqueue_now(self, task: str | Task, params: Mapping[str, Any], **options: Any) -> Job[Any]:
+        """Enqueue a job without following a commit, and without saving the call with the current job."""
+        return (await submit(self, prepare(self, template_for(task, self).with_options(options), [params])))[0]
 
     async def _enqueue_or_keep(self, task: str | Task, params: Mapping[str, Any], **options: Any) -> Job[Any]:
         """Enqueue a job whose caller has not waited. After any refusal but `TaskNotFound`, it waits in the inbox."""

@@ -9,7 +9,7 @@ DAY = 86_400
 def recording_step(calls, name="note", **options):
     """Return a step that appends its argument to `calls`, and returns how many calls there have been."""
 
-    @zhero.step(name=name, **options)
+    @zhero.step(name=name, key="text", **options)
     async def note(text):
         calls.append(text)
         return len(calls)

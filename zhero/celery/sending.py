@@ -93,12 +93,13 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
             _finish_duplicate(hub, job, task, message)
 
     def deliver(*, is_committed: bool) -> None:
-        keep = hub._enqueue_or_keep  # pyright: ignore[reportPrivateUsage]
+        # Each message has a new id, so a replay could not recognize its call.
+        keep, now = hub._enqueue_or_keep, hub._enqueue_now  # pyright: ignore[reportPrivateUsage]
         with _as_operational_error():
             if connection.is_on_node_loop(hub):
                 _enqueue_later(enqueue_or_keep(hub, keep), name)
             else:  # After a commit, a job that the cluster refuses waits in the inbox.
-                connection.call_blocking(partial(enqueue, keep if is_committed else hub.enqueue), hub)
+                connection.call_blocking(partial(enqueue, keep if is_committed else now), hub)
 
     hub = connection.hub()
     with _as_operational_error():

@@ -29,7 +29,7 @@ def without_calls(record: bytes, calls: list[CallId]) -> bytes:
 
     def is_kept(entry: RecordEntry) -> bool:
         call = _call_of(entry)
-        # An entry about timeouts or timers names its call by a digest.
+        # An entry about timeouts names its call by a digest.
         return entry.call.digest not in digests if call is None else call not in dropped
 
     entries = [*read_entries(record)]
@@ -48,10 +48,7 @@ def _call_of(entry: RecordEntry) -> CallId | None:
 
 
 def _renumbered(entry: RecordEntry, kept_counts: list[int]) -> RecordEntry:
-    """Correct the fields that count earlier entries. `kept_counts[n]` is how many of the first n entries are kept."""
-    last = len(kept_counts) - 1
-    if entry.seen_after is not None:
-        entry = entry._replace(seen_after=kept_counts[min(entry.seen_after, last)])
-    if entry.pause is not None:
-        entry = entry._replace(pause=entry.pause._replace(ended_after=kept_counts[min(entry.pause.ended_after, last)]))
-    return entry
+    """Correct the count of earlier entries. `kept_counts[n]` is how many of the first n entries are kept."""
+    if entry.seen_after is None:
+        return entry
+    return entry._replace(seen_after=kept_counts[min(entry.seen_after, len(kept_counts) - 1)])

@@ -4,7 +4,7 @@ A record begins with `STEP_RECORD_PREFIX` and only grows. Each write adds one ms
 checksum of the whole record so far:
 
     [kind, name, digest, branch, number, outcome, is_sequential, duration_ms, until_ms, data, seen_after,
-     reached_after_s, pause, origin, corrections, is_sensitive, parts, has_lost_parts, letter] ... crc32
+     reached_after_s, unused, origin, corrections, is_sensitive, parts, has_lost_parts, letter] ... crc32
 
 To save space, the last fields are omitted if they are empty. `origin` may then be omitted too, if it is that of the
 previous entry with the same kind and name. For the result of a step, a small `until_ms` is relative: it is 1 plus the
@@ -15,10 +15,13 @@ record was replaced with another one when a partition healed.
 
 The entries of zhero 0.4.0 lack the last eight fields. The error of an interrupted wait, and each entry about a queued
 message or a child job, is stored as the `data` of an unused sleep.
+
+A record keeps the version in its prefix. In version 1, which zhero 0.5.0 reads and writes, `self` and the variables of
+a closure do not identify a call, `enqueue` and `send` are not saved, and step keys derive from the job's id.
 """
 
 from binascii import crc32
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from hashlib import blake2b
 from typing import NamedTuple
@@ -93,17 +96,6 @@ class CallId(NamedTuple):
     number: int
 
 
-class Pause(NamedTuple):
-    """A time that a branch has spent before a call, while a call of another branch was unfinished.
-
-    Attributes:
-        ended_after: The number of entries that the code had seen at its end.
-    """
-
-    duration_ms: int
-    ended_after: int
-
-
 class RecordEntry(NamedTuple):
     """One saved outcome of a call.
 
@@ -113,9 +105,8 @@ class RecordEntry(NamedTuple):
         until_ms: The end of a wait, or of a call that has finished, in milliseconds since the Unix epoch.
         seen_after: For an error or a cancellation, which is saved late, the number of entries that the code had seen.
         reached_after_s: The age of the run when it has made the call. It is None in the entries of zhero 0.4.0.
-        pause: In the first entry of a call, the pause before it, if any.
-        origin: For a step, the hashes of its function and its object. For a sleep without a name, the hash of the call
-            before it.
+        unused: Keeps the position of a field of zhero 0.5.0.
+        origin: For a step, it begins with the hash of its module. For a call of a renamed task, its earlier names.
         corrections: For a value, what `saved.py` needs beside `data` to load it exactly.
         is_sensitive: Whether views must hide the value.
         parts: For the result of a step, the output that the step has emitted (see `output.py`).
@@ -131,7 +122,7 @@ class RecordEntry(NamedTuple):
     data: bytes = b""
     seen_after: int | None = None
     reached_after_s: int | None = None
-    pause: Pause | None = None
+    unused: None = None
     origin: bytes = b""
     corrections: bytes = b""
     is_sensitive: bool = False
@@ -146,13 +137,13 @@ class RecordEntry(NamedTuple):
 
     @property
     def is_call(self) -> bool:
-        """Whether the entry describes a call, and not timeouts, output or the failure of a run."""
+        """Whether the entry describes a call, and not timeouts, a patch, output or the failure of a run."""
         return self.call.number != _DEADLINES.number
 
 
 _ORIGIN_INDEX = RecordEntry._fields.index("origin")
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
-_TIMERS = CallId(CallKind.SLEEP, "(timers)", b"", b"*", 0)
+_PATCH = CallId(CallKind.SLEEP, "(patch)", b"", b"*", 0)
 _FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
 _REWIND = CallId(CallKind.SLEEP, "(rewind)", b"", b"*", 0)
 REWIND = RecordEntry(_REWIND, EntryOutcome.WAITING)
@@ -194,16 +185,14 @@ def read_expiries(entries: Iterable[RecordEntry]) -> dict[bytes, bytes]:
     return {call.digest: call.branch for call in expiries if call.branch}
 
 
-def overtaking_entry(call: CallId, counts: Mapping[int, int]) -> RecordEntry:
-    """Return an entry for the timers that have expired before the outcome of a call, counted by their places."""
-    name = _TIMERS._replace(digest=digest_of_call(call))
-    return RecordEntry(name, EntryOutcome.WAITING, data=packb([*counts.items()]))
+def patch_entry(name: str) -> RecordEntry:
+    """Return the entry by which `zhero.patched` is true for a name."""
+    return RecordEntry(_PATCH, EntryOutcome.WAITING, data=name.encode())
 
 
-def read_overtakings(entries: Iterable[RecordEntry]) -> dict[bytes, dict[int, int]]:
-    """Return the counts of each `overtaking_entry`, by the digest of its call."""
-    found = [entry for entry in entries if not entry.is_call and entry.call.name == _TIMERS.name]
-    return {entry.call.digest: dict(unpackb(entry.data)) for entry in found}
+def read_patches(entries: Iterable[RecordEntry]) -> list[str]:
+    """Return the name of each `patch_entry`."""
+    return [entry.data.decode() for entry in entries if entry.call == _PATCH]
 
 
 def failure_entry(call: CallId, error: tuple[str, str], duration_ms: int, ended_at_ms: int) -> RecordEntry:
@@ -291,9 +280,9 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
             if (kind, name, digest, branch, number) == _ENVELOPE:
                 kind, name, digest, branch, number, outcome, *details = unpackb(details[3])
             if len(details) > 5:
-                pause, *origin = details[6:8]
+                origin = details[7:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
-                details[6:] = pause and Pause(*pause), origins[kind, name], *details[8:13]
+                details[6:] = None, origins[kind, name], *details[8:13]
             entry = RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
             if entry.has_step_end:
                 end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms

@@ -36,7 +36,7 @@ from ..tasks.django_backend import main_alias
 from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.task import OPTIONS
 from ..tasks.template import HubBase, definition_of
-from ..tasks.transactions import outside_loop
+from ..tasks.transactions import outside_loop, submit_once
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
@@ -348,7 +348,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         async def enqueue_job() -> str:
             try:
-                (job,) = await submit(hub, prepared, partial(ask_or_keep, hub) if is_deferred else None)
+                (job,) = await (
+                    submit(hub, prepared, partial(ask_or_keep, hub)) if is_deferred else submit_once(hub, prepared)
+                )
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {backend_task.name}: define or import it in the "

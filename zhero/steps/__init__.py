@@ -9,8 +9,10 @@ A job that must wait is *suspended*: its run ends like one that has raised `Snoo
     messages.py       `Message`
     children.py       `Task.invoke`
     sending.py        the path of `send`
+    own_calls.py      `enqueue` and `send` as steps
+    patches.py        `patched`
     continuing.py     `Continue`
-    run.py            one run: the stages of a call, and when a new call may begin
+    run.py            one run: the stages of a call, and the calls of a cancelled job
     state.py          what the branches of the run share, and how the run ends
     transactions.py   the commit and the rollback of a try in the sessions of FastAPI dependencies
     writer.py         appending to the record
@@ -27,16 +29,11 @@ The job's mailbox, which the core keeps (`core/schema/mail.py`):
 
 Which saved call belongs to which call of the code:
 
-    identities.py       the rule that saved work never repeats
-    replay.py           the saved calls, and which of them the run has claimed
-    named_calls.py      finding a step, a `receive` or a sleep with a name
-    unnamed_sleeps.py   finding any other sleep
+    replay.py           the identity of a call, and which saved calls the run has claimed
     arguments.py        the hash of a step's arguments
-    callees.py          the hashes of a step's function and object
+    captured.py         the objects and variables that count as arguments
+    new_calls.py        the rule that a new call follows all saved ones
     order.py            the order in which parallel branches get their saved outcomes
-    pauses.py           the timers that are part of that order
-    overtaking.py       the timers that have expired before an outcome
-    divergence.py       the warning for a replay that takes another path
     semaphores.py       branches that reach a semaphore in another order
 
 How a job waits:
@@ -46,6 +43,7 @@ How a job waits:
     lingering.py           waiting briefly for a letter, to save a replay
     memory.py              waiting in memory, without that proof
     timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
+    foreign_timers.py      refusing any other timer around a call
     branches.py            the asyncio tasks of a job
     inspector.py           when those tasks are read, and what happens if that fails
     asyncio_internals.py   how they are read

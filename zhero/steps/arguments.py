@@ -7,18 +7,23 @@ from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 from inspect import Parameter
+from operator import attrgetter
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
+from ..codec.encodings import type_of
 from ..codec.equality import literal_form
 from ..codec.models import attributes_of, is_record
 from ..codec.type_forms import signature_of
 from ..codec.values import encode
 from ..errors import ParamsInvalid
+from ..runtime.execution.lost_context import calling_scope
 from ..tasks.functions import POSITIONAL, VARIADIC, parameters_of
+from .captured import captured_values, comparable
 
 _DIGEST_BYTES = 8
 _RECEIVERS = ("self", "cls")
+_SCALARS = (str, int, bytes, float, bool)
 
 
 class Arguments(NamedTuple):
@@ -27,21 +32,17 @@ class Arguments(NamedTuple):
     Attributes:
         digest: Their hash. An argument that equals its default value counts as omitted.
         earlier_digest: The hash under which zhero 0.4.0 has saved the call, if that differs.
-        receiver: The argument `self` or `cls`, or None.
-        compared: The arguments that are part of the hash.
     """
 
     digest: bytes
     earlier_digest: bytes | None
-    receiver: object
-    compared: list[object]
 
 
 class ArgumentHasher:
     """Hashes the calls of one step. Stored records depend on the result, so it must never change.
 
     Args:
-        key: The names of the parameters that identify a call, or None for all.
+        key: The names of the parameters, variables and attributes that identify a call, or None for all.
 
     Raises:
         ValueError: `key` names an unknown parameter.
@@ -52,14 +53,23 @@ class ArgumentHasher:
         self._declared = signature_of(function)  # This includes what a decorator supplies.
         self._accepted = {item.name: item for item in parameters_of(function).parameters}
         self._is_decorated = hasattr(function, "__wrapped__")
-        names = [*{**self._accepted, **self._declared.parameters}]
-        if unknown := [name for name in key or () if name not in names]:
+        self._function = function
+        captured = captured_values(function)
+        names = [*{**self._accepted, **self._declared.parameters, **dict.fromkeys(filter(str.isidentifier, captured))}]
+        if unknown := [name for name in key or () if name.partition(".")[0] not in names]:
             raise ValueError(f"the function has no parameter {unknown[0]!r}; it has: {', '.join(names) or 'none'}")
         first = next(iter(self._declared.parameters), None)
         self._receiver = first if first in _RECEIVERS else None
+        # What changes after a step was defined outside a job is like a global variable, and differs between processes.
+        self._fixed_state: bytes | str | None = None
+        if calling_scope() is None:
+            try:
+                self._fixed_state = self._encode_state(captured)
+            except ParamsInvalid as error:  # The jobs of zhero 0.5.0 can still call the step.
+                self._fixed_state = str(error)
 
-    def read(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
-        """Bind and hash the arguments of a call.
+    def read(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_old: bool = False) -> Arguments:
+        """Bind and hash the arguments of a call. `is_old` selects the hash for a record of version 1.
 
         Raises:
             TypeError: The arguments do not fit the function.
@@ -73,12 +83,12 @@ class ArgumentHasher:
                 raise TypeError(f"step {self._step}: {error}") from None
         # Without `key`, all arguments count, and their names only have to be the same as in zhero 0.4.0.
         if declared is not None and not (self._is_decorated and self._key):
-            return self._hash(declared, self._declared.parameters)
-        if declared is not None:
+            return Arguments(self._hash(declared, self._declared.parameters, is_old=is_old), None)
+        if declared is not None and is_old:
             with suppress(ParamsInvalid):
-                earlier = self._hash(declared, self._declared.parameters).digest
-        arguments = self._hash(self._bind_decorated(args, kwargs), self._accepted)
-        return arguments._replace(earlier_digest=None if earlier == arguments.digest else earlier)
+                earlier = self._hash(declared, self._declared.parameters, is_old=True)
+        digest = self._hash(self._bind_decorated(args, kwargs), self._accepted, is_old=is_old)
+        return Arguments(digest, None if earlier == digest else earlier)
 
     def _bind_decorated(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Name the arguments of a call without checking them, because a decorator can supply or consume any of them."""
@@ -96,29 +106,74 @@ class ArgumentHasher:
                 raise ParamsInvalid(f"step {self._step}: `key` lists {name}, which the call lacks: pass it by name")
         return given
 
-    def _hash(self, given: dict[str, Any], parameters: Mapping[str, Parameter]) -> Arguments:
+    def _hash(self, given: dict[str, Any], parameters: Mapping[str, Parameter], *, is_old: bool) -> bytes:
         hashed = blake2b(digest_size=_DIGEST_BYTES)
-        compared: list[object] = []
         for name in sorted(filter(self._is_compared, given)):
-            default = parameters[name].default if name in parameters else Parameter.empty
-            if given[name] is not default and not _is_default(data := self._encode(name, given[name]), default):
+            value, default = given[name], parameters[name].default if name in parameters else Parameter.empty
+            if name == self._receiver and not is_old:
+                continue
+            if value is not default and not _is_default(data := self._encode(name, value), default):
                 hashed.update(encode(name, name) + data)
-                compared.append(given[name])
-        return Arguments(hashed.digest(), None, given.get(self._receiver or ""), compared)
+                if not is_old and (unsent := _unsent_state(value)):
+                    hashed.update(self._encode(name, unsent))
+        if not is_old:
+            hashed.update(self._captured_state())
+            hashed.update(self._encode_state(given, self._receiver))
+        return hashed.digest()
 
     def _is_compared(self, name: str) -> bool:
         return name != self._receiver if self._key is None else name in self._key
 
-    def _encode(self, name: str, value: object) -> bytes:
+    def _captured_state(self) -> bytes:
+        if isinstance(self._fixed_state, str):
+            raise ParamsInvalid(self._fixed_state)
+        return self._encode_state(captured_values(self._function)) if self._fixed_state is None else self._fixed_state
+
+    def _encode_state(self, values: Mapping[str, object], *only: str | None) -> bytes:
+        """Encode the objects that identify a call, and the attributes that `key` lists. `only` restricts the former."""
+        parts: list[bytes] = []
+        for path in sorted(values if self._key is None else self._key):
+            name, _, attribute = path.partition(".")
+            if name in values and (attribute or not only or name in only):
+                value = attrgetter(attribute)(values[name]) if attribute else values[name]
+                try:
+                    parts.append(self._encode(path, [value, _unsent_state(value)]))
+                except ParamsInvalid:
+                    parts.append(self._encode(path, comparable(value), value))
+        return b"".join(parts)
+
+    def _encode(self, name: str, value: object, original: object = None) -> bytes:
         try:
             return encode_plain(value, name)
         except ParamsInvalid, RecursionError:
             others = tuple([other for other in self._accepted if other != name and self._is_compared(other)])
             effect = "" if others else ", which tells calls apart only by their order"
+            kind = type(value if original is None else original).__name__
+            subject = f"the argument {name}" if name in self._accepted else f"the variable {name.removesuffix('=')}"
             raise ParamsInvalid(
-                f"step {self._step}: the argument {name} ({type(value).__name__}) cannot be hashed: pass plain data "
-                f"such as its id, or leave it out with `@zhero.step(key={others!r})`{effect}"
+                f"step {self._step}: {subject} ({kind}) cannot be compared between runs: pass plain data such as its "
+                f"id, list what identifies it, as in `key={(f'{name}.id', *others)!r}`, or leave it out with "
+                f"`@zhero.step(key={others!r})`{effect}"
             ) from None
+
+
+def _unsent_state(value: Any) -> list[object]:
+    """Return what `encode_plain` omits of the models in a value: their classes, and excluded and private fields."""
+    kind: Any = type_of(value)
+    if kind in _SCALARS:
+        return []
+    own: list[object] = [kind.__name__]
+    if kind in (list, tuple, dict):
+        own, parts = [], [value[key] for key in sorted(value, key=repr)] if kind is dict else value
+    elif hasattr(kind, "model_fields") and hasattr(kind, "__pydantic_validator__"):
+        excluded = {name: getattr(value, name) for name, item in kind.model_fields.items() if item.exclude}
+        own += [excluded, value.__pydantic_private__]
+        parts = [getattr(value, name) for name in sorted(value.model_fields_set)]
+    elif is_record(kind):
+        parts = [getattr(value, attribute) for attribute in attributes_of(kind).values()]
+    else:
+        return own if isinstance(value, Enum) or hasattr(kind, "_fields") else []
+    return own + [state for part in parts if (state := _unsent_state(part))]
 
 
 def _is_default(data: bytes, default: object) -> bool:
@@ -146,10 +201,10 @@ def encode_plain(value: object, name: str) -> bytes:
 
 
 def _plain(value: Any) -> Any:
-    """Replace models with their fields. Renaming a class, or adding a field with a default, changes no hash."""
+    """Replace models with their fields. Adding a field with a default changes no hash."""
     kind: type[Any] = type(value)  # pyright: ignore[reportUnknownVariableType]
     untyped: Any = value  # Prevent type checkers from narrowing the value.
-    if kind in (str, int, bytes, float, bool):
+    if kind in _SCALARS:
         return value
     if isinstance(value, Enum):
         return _plain(value.value)

@@ -17,7 +17,7 @@ import math
 import sys
 import threading
 import traceback
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextvars import Context
 from functools import lru_cache
 from types import (
@@ -41,8 +41,6 @@ _ATTRIBUTES: dict[type, tuple[str, str]] = {
 }
 _WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
 """The awaitables that the interpreter puts around a coroutine or a generator. Their types have no public names."""
-_CLOCK_RESOLUTION_S = 0.002
-"""How much too early an event loop may run a timer."""
 _EXITS = ("__exit__", "__aexit__")
 _GENERATOR_MANAGERS = ("_GeneratorContextManager", "_AsyncGeneratorContextManager")
 
@@ -78,10 +76,6 @@ class Timeout:
         """Make the timeout expire at an earlier time."""
         self.source.reschedule(when)
 
-    def watch(self) -> Timeout:
-        """Return this timeout, and keep `has_expired` correct after the timeout has been closed."""
-        return self
-
 
 class _CancelScope(Timeout):
     """A cancel scope of AnyIO. This class uses only its public API."""
@@ -96,40 +90,6 @@ class _CancelScope(Timeout):
 
     def move(self, when: float) -> None:
         self.source.deadline = when
-
-
-class _FutureTimer(Timeout):
-    """A timer that completes the future `source`, as in `sleep` and `wait`."""
-
-    def __init__(self, source: asyncio.Future[None], timer: asyncio.TimerHandle) -> None:
-        super().__init__(source)
-        self._timer = timer
-        self._has_ended_early = False
-
-    @property
-    def when(self) -> float:
-        return self._timer.when() if hasattr(self._timer, "when") else 0  # uvloop has no timer for less than 1 ms.
-
-    @property
-    def has_expired(self) -> bool:
-        return bool(self.source.done() and not self.source.cancelled() and not self._has_ended_early)
-
-    def watch(self) -> Timeout:
-        def note_end(_: object) -> None:  # The awaited tasks complete the same future.
-            self._has_ended_early = self._loop.time() < due - _CLOCK_RESOLUTION_S
-
-        due = self.when
-        self.source.add_done_callback(note_end)
-        return self
-
-    def move(self, when: float) -> None:
-        timer = self._loop.call_at(when, self._expire)
-        self.source.add_done_callback(lambda _: timer.cancel())  # pyright: ignore[reportUnknownLambdaType]
-
-    def _expire(self) -> None:
-        self._timer.cancel()  # The timer of `sleep` would fail if it ran in this iteration too.
-        if not self.source.done():
-            self.source.set_result(None)
 
 
 def _as_timeout(value: Any) -> Timeout | None:
@@ -147,6 +107,9 @@ class Function(NamedTuple):
     name: str
 
 
+_SLEEP, _WAIT = Function("asyncio.tasks", "sleep"), Function("asyncio.tasks", "_wait")
+
+
 class Stack:
     """The state of a suspended asyncio task. All lists have the outermost item first.
 
@@ -159,7 +122,8 @@ class Stack:
         awaited: The futures that the task awaits, directly or through a function of asyncio or a task group.
         lock: The lock or semaphore that the task is acquiring, or None.
         timeouts: The open timeouts that have a deadline.
-        alarms: The timer of `sleep` or `wait`, which cancels nothing.
+        has_alarm: Whether `sleep` or `wait` has set a timer, which cancels nothing.
+        is_race: Whether `wait` returns as soon as the first of `awaited` is done.
         direct_timeouts: The sources of the timeouts of asyncio that the coroutines refer to, in the order of frames.
         children: The futures that are cancelled with the task, each with the number of `timeouts` around it.
         managers: The open context managers, except timeouts, task groups and those that only combine others.
@@ -172,17 +136,17 @@ class Stack:
         self.awaited = [*_without_gather(task._fut_waiter)]
         self.lock: object = None
         self.timeouts: list[Timeout] = []
-        self.alarms: list[Timeout] = []
+        self.has_alarm = self.is_race = False
         self.direct_timeouts: list[object] = []
         self.children: dict[object, int] = {}
         self.managers: list[object] = []
         self.contexts: list[Context] = []
         self._seen: set[int] = set()
-        self._cancelled = self.awaited
+        cancelled = self.awaited
         self._read_chain(task.get_coro() if awaitable is None else awaitable)
         # A manager is on the stack from the start of its `__aenter__`.
         self.managers = [manager for manager in self.managers if manager is not self.lock]
-        self.children.update(dict.fromkeys(self._cancelled, len(self.timeouts)))
+        self.children.update(dict.fromkeys(cancelled, len(self.timeouts)))
         self.awaited = [item for future in self.awaited for item in _without_gather(_without_shield(future))]
         if task._fut_waiter is None or task._fut_waiter.done():  # It is about to run, as after the timeout of `wait`.
             self.awaited = []
@@ -224,16 +188,12 @@ class Stack:
             self.awaited = [*variables["self"]._tasks]
         elif function.name in ("Lock.acquire", "Semaphore.acquire", "CapacityLimiter.acquire"):
             self.lock = variables["self"]
-        elif function == ("asyncio.tasks", "_wait"):
+        elif function == _WAIT:
             self.awaited = [item for future in variables["fs"] for item in _without_gather(future)]
-            if variables["timeout_handle"] is not None:
-                self.alarms.append(_FutureTimer(variables["waiter"], variables["timeout_handle"]))
-        elif function == ("asyncio.tasks", "sleep") and "future" in variables:
-            self.alarms.append(_FutureTimer(variables["future"], variables["h"]))
-        elif function == ("asyncio.tasks", "wait_for") and "timeout_handle" in variables:
-            self.timeouts.append(_FutureTimer(variables["waiter"], variables["timeout_handle"]))
-            self.direct_timeouts.append(variables["waiter"])
-            self.awaited = self._cancelled = [*_without_gather(variables["fut"])]
+            self.has_alarm = variables["timeout_handle"] is not None
+            self.is_race = variables["return_when"] == asyncio.FIRST_COMPLETED
+        elif function == _SLEEP:
+            self.has_alarm = "future" in variables
 
     def _add_manager(self, manager: Any) -> None:
         if id(manager) in self._seen:
@@ -256,6 +216,23 @@ class Stack:
             parts = [value for value in getattr(manager, "__dict__", {}).values() if _as_timeout(value)]
         for part in parts:
             self._add_manager(part)
+
+
+def awaiters_of(task: Any) -> list[object]:
+    """Return the tasks that await a task, also through a function of asyncio, or that have it in a task group."""
+    return [*(task._asyncio_awaited_by or ())]
+
+
+def is_in_wait(task: Any, awaitable: Any) -> bool:
+    """Return whether a task may be in `asyncio.wait`. This takes less time than a `Stack` if it awaits many tasks."""
+    item = task.get_coro() if awaitable is None else awaitable
+    while type(item) is CoroutineType and item.cr_code is not vars(asyncio.tasks)["_wait"].__code__:
+        item = item.cr_await
+    return item is not None and type(item).__name__ != "FutureIter"
+
+
+def is_only_sleeping(task: Any) -> bool:
+    return isinstance(task, asyncio.Task) and getattr(task.get_coro(), "cr_code", None) is asyncio.sleep.__code__  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
 
 
 def managers_inside(manager: Any) -> Iterator[object]:
@@ -387,28 +364,31 @@ class Timer(NamedTuple):
     context: Context
 
 
-def _scheduled_calls(loop: Any) -> list[tuple[Any, Any, Context]]:
+def _scheduled_calls(loop: Any, is_wanted: Callable[[Context], bool]) -> list[tuple[Any, Any, Context]]:
     if isinstance(loop, asyncio.BaseEventLoop):
         handles: list[Any] = vars(loop)["_scheduled"]
-        return [(item._callback, item._args, item._context) for item in handles if not item.cancelled()]
+        return [(it._callback, it._args, it._context) for it in handles if is_wanted(it._context) and not it._cancelled]
     # uvloop keeps its timers in a set.
     sets: list[Any] = [value for value in gc.get_referents(loop) if type(value) is set]
     rows = [gc.get_referents(item) for items in sets for item in items if type(item).__name__ == "TimerHandle"]
-    return [(row[0], row[1], next(value for value in row if type(value) is Context)) for row in rows]
+    calls = [(row[0], row[1], next(value for value in row if type(value) is Context)) for row in rows]
+    return [call for call in calls if is_wanted(call[2])]
 
 
-def timer_contexts(loop: Any) -> list[Context]:
-    return [context for _, _, context in _scheduled_calls(loop)]
-
-
-def timers_of(loop: Any) -> Iterator[Timer]:
-    """Yield the timers of an event loop, except those of `asyncio.sleep`, which `Stack` shows."""
-    for callback, arguments, context in _scheduled_calls(loop):
+def timers_of(loop: Any, is_wanted: Callable[[Context], bool]) -> Iterator[Timer]:
+    """Yield the timers that were set in some contexts, except those of `asyncio.sleep`, which `Stack` shows."""
+    for callback, arguments, context in _scheduled_calls(loop, is_wanted):
         function = Function(
             getattr(callback, "__module__", None) or "", getattr(callback, "__qualname__", "a function")
         )
         if function != ("asyncio.futures", "_set_result_unless_cancelled"):
             yield Timer(function, (getattr(callback, "__self__", None), *(arguments or ())), context)
+
+
+def tasks_limited_by(timer: Timer) -> Iterable[object]:
+    """Return the tasks for which `asyncio.as_completed` has set a timer, or else the targets of the timer."""
+    iterator: Any = timer.targets[0]
+    return iterator._todo if timer.function.name.startswith("_AsCompletedIterator.") else timer.targets
 
 
 # --- the self-check ---------------------------------------------------------------------------------------------------
@@ -448,14 +428,16 @@ async def check() -> None:
         for _ in range(_PROBE_ITERATIONS):
             await asyncio.sleep(0)
         stack = Stack(task)
-        targets = [target for item in timers_of(loop) for target in item.targets]
+        timers = [*timers_of(loop, lambda _: True)]
+        targets = [target for item in timers for target in item.targets]
         facts = {
             "the coroutines of a task": stack.is_complete and Function(__name__, "_probe_steps") in stack.functions,
             "what a task awaits": stack.awaited == [future],
             "context managers": [*map(type, stack.managers)] == [memoryview, asyncio.Lock],
             "timeouts": [round((item.when - loop.time()) / _PROBE_S) for item in stack.timeouts] == [1, 2],
             "task groups": [*stack.children.values()] == [1, 2] and Stack(next(iter(stack.children))).lock is lock,
-            "timers": any(item.context is context and item.targets[0] is future for item in timers_of(loop)),
+            "the tasks that await a task": awaiters_of(next(iter(stack.children))) == [task],
+            "timers": any(item.context is context and item.targets[0] is future for item in timers),
             "the timers of timeouts": {id(item.source) for item in stack.timeouts} <= {*map(id, targets)},
         }
     finally:

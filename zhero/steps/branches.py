@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from ..concurrency.blocking import running_loop, sleep
 from ..runtime.execution.context import CURRENT_STEP
 from ..runtime.execution.step_scope import SCOPE, StepScope
-from .asyncio_internals import Stack, Timeout
+from .asyncio_internals import Stack, Timeout, Timer, timers_of
 
 SETTLE_S = 0.02
 SETTLE_ITERATIONS = 20
@@ -25,6 +25,8 @@ class Branch(NamedTuple):
 
     owner: object
     id: bytes
+    is_cleanup: bool = False
+    """Whether it has begun after the job's cancellation."""
 
 
 BRANCH: ContextVar[Branch] = ContextVar("zhero_branch")
@@ -59,9 +61,18 @@ class JobTasks:
         """Return whether a context is the job's and outside its steps, in which a library may start lasting work."""
         return context.get(SCOPE) is self._scope and CURRENT_STEP not in context
 
+    def has(self, task: Any) -> bool:
+        return task is self._scope.main or (isinstance(task, asyncio.Task) and self.owns(task.get_context()))
+
     @cached_property
     def all(self) -> set[asyncio.Task[Any]]:
-        return {task for task in asyncio.all_tasks() if task is self._scope.main or self.owns(task.get_context())}
+        return {*filter(self.has, asyncio.all_tasks())}
+
+    @cached_property
+    def timers(self) -> list[Timer]:
+        """The timers that the job's own code has set, except those of `asyncio.sleep`."""
+        timers = timers_of(asyncio.get_running_loop(), self.owns)
+        return [timer for timer in timers if not timer.function.module.startswith("zhero.")]
 
     @cached_property
     def contended(self) -> list[tuple[Any, list[object]]]:
@@ -75,8 +86,12 @@ class JobTasks:
 
     def stack_of(self, task: object) -> Stack:
         if task not in self._stacks:
-            self._stacks[task] = Stack(task, self._scope.awaitable if task is self._scope.main else None)
+            self._stacks[task] = Stack(task, self.awaitable_of(task))
         return self._stacks[task]
+
+    def awaitable_of(self, task: object) -> object:
+        """Return the task's function for the main task, which also runs other jobs, and otherwise None."""
+        return self._scope.awaitable if task is self._scope.main else None
 
     def threads_of(self, task: object) -> list[Branch]:
         """Return the branches in threads that a task has started and awaits, as with `asyncio.to_thread`."""

@@ -10,7 +10,6 @@ child's end delivers its outcome, and the parent's end cancels the child (`core/
 # pyright: reportPrivateUsage=false
 # The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
 
-import functools
 import os
 from collections.abc import Mapping
 from contextlib import suppress
@@ -31,7 +30,6 @@ from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.template import HubBase, JobTemplate
 from ..views.outcomes import error_from_outcome
 from .arguments import encode_plain
-from .callees import StepFunction
 from .mail import is_after
 from .replay import Request
 from .run import Call, Run, run_for_wait
@@ -54,7 +52,7 @@ async def invoke(hub: HubBase, template: JobTemplate, params: Mapping[str, Any])
         raise ParamsInvalid(f"task {template.task} cannot be invoked {problem}")
     # The deadlines of the options may have passed since the first run, so only a new child checks them.
     prepared = prepare(None, template, [params])
-    request = _request(run, definition, params, prepared)
+    request = _request(definition, params, prepared)
     async with run.call(request) as call:
         if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
             await _Invocation(run, call, hub, prepared).finish()
@@ -84,22 +82,15 @@ def _refusal(hub: HubBase, template: JobTemplate, definition: TaskDefinition) ->
     return None
 
 
-def _request(run: Run, definition: TaskDefinition, params: Mapping[str, Any], prepared: Prepared) -> Request:
+def _request(definition: TaskDefinition, params: Mapping[str, Any], prepared: Prepared) -> Request:
     """Return the identity of a call. Like that of a step, it consists of the name and the arguments."""
     try:
         arguments = encode_plain(dict(sorted(params.items())), "params")
     except ParamsInvalid, RecursionError:
         arguments = prepared.params[0]
     digest = blake2b(arguments, digest_size=_DIGEST_BYTES).digest()
-    names = [name + CHILD_SUFFIX for name in (definition.name, *definition.names)]
-    with run.replay.lock:  # A deploy may have renamed the task.
-        name = next((name for name in names if run.replay.unclaimed((CallKind.CHILD, name, digest))), names[0])
-    return Request(CallKind.CHILD, name, digest, _function_named(name))
-
-
-@functools.lru_cache(maxsize=1_000)
-def _function_named(name: str) -> StepFunction:
-    return StepFunction(name, invoke, is_named=True, has_key=True)
+    name, *earlier_names = [name + CHILD_SUFFIX for name in definition.names]
+    return Request(CallKind.CHILD, name, digest, earlier_names=(*earlier_names,))
 
 
 class _Invocation:

@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
+from hashlib import blake2b
 from typing import Any, NamedTuple, overload
 
 from ..codec.adapter import Adapter, AnnotationMismatch
@@ -21,26 +22,29 @@ from ..codec.sensitive import RESULT
 from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..codec.type_forms import signature_of
 from ..concurrency.blocking import drive, running_loop
+from ..core.schema.idempotency import KEY_BYTES
 from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
 from ..runtime.execution.groups import matches
+from ..runtime.execution.lost_context import watch_threads
 from ..runtime.execution.output import StepTry
 from ..tasks import parsers
+from ..tasks.function_names import function_name
 from ..tasks.functions import is_generator_function, wraps_coroutine_function
 from ..tasks.template import TaskBase
 from ..units import Duration
 from .arguments import ArgumentHasher
-from .callees import StepFunction
 from .names import check_name
 from .parts import keep_parts, note_result, withdraw_parts
 from .replay import Request
-from .run import KEY_BYTES, Call, Run, current_run
+from .run import Call, Run, current_run
 from .saved_errors import dump_error, load_error
 from .sets import in_stable_order
 from .transactions import UnitOfWork
 from .waits import BranchWait
 
+_MODULE_BYTES = 3
 _JITTER = random.SystemRandom()
 _REPLAYED = (
     "This error was saved in an earlier run, because the job went on to another step or wait. Step {name} has not run "
@@ -88,9 +92,9 @@ def step(
     Args:
         function: A coroutine function or a plain function, if the decorator is used without parentheses.
         name: The name under which results are saved. It defaults to the function's qualified name. Pass the old name
-            when you rename the function, or else the step runs again in unfinished jobs.
-        key: The names of the parameters that identify a call. By default all do, and `self` need not be plain data. An
-            argument that has its default value is ignored.
+            when you rename or move the function, or else unfinished jobs fail with `StepChanged`.
+        key: The names of the parameters that identify a call, or of their attributes, as in `"self.pk"`. By default all
+            do, including `self` and the variables of a closure. An argument that has its default value is ignored.
         retries: How often the step runs again after an error. These retries do not count against those of the task.
         backoff: The delay before the first retry, as a `Duration`, or a `Backoff`. The job waits as in
             `zhero.sleep`.
@@ -104,15 +108,17 @@ def step(
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         definition = _Step(function, name, key, retries, backoff, retry_on, sensitive)
+        operation = f"step {definition.name}"
+        watch_threads()
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            if (run := current_run()) is not None:
+            if (run := current_run(operation)) is not None:
                 return (await definition.call(run, args, kwargs)).unwrap()
             with definition.ordinary_call(args, kwargs):
                 return await function(*args, **kwargs)
 
         def call_sync(*args: Any, **kwargs: Any) -> Any:
-            if (run := current_run()) is None:
+            if (run := current_run(operation)) is None:
                 with definition.ordinary_call(args, kwargs):
                     return function(*args, **kwargs)
             if running_loop() is not None:
@@ -167,7 +173,7 @@ class _Step:
         self._retry_on = self._parse("retry_on", retry_on, parsers.retry_on)
         self._is_declared_sensitive = self._parse("sensitive", sensitive, parsers.flag)
         self._hasher = self._parse("key", key, lambda key: ArgumentHasher(self.name, function, _parse_key(key)))
-        self._identity = StepFunction(self.name, function, is_named=name is not None, has_key=key is not None)
+        self._is_named = name is not None
 
     def _parse[T](self, option: str, value: object, parse: Callable[[Any], T]) -> T:
         try:
@@ -218,11 +224,16 @@ class _Step:
         run.state.fail(StepChanged(f"the saved result of step {self.name} does not fit its annotation: {problem}"))
 
     def _request(self, run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Request:
-        digest, earlier_digest, receiver, compared = self._hasher.read(args, kwargs)
-        if earlier_digest is not None and run.replay.has_old_call((CallKind.STEP, self.name, earlier_digest)):
+        digest, earlier_digest = self._hasher.read(args, kwargs, is_old=run.state.has_old_record)
+        if earlier_digest is not None and run.replay.has_unclaimed((CallKind.STEP, self.name, earlier_digest)):
             digest = earlier_digest
-        callee = self._identity.describe(receiver, compared, run.seen)
-        return Request(CallKind.STEP, self.name, digest, self._identity, callee)
+        return Request(CallKind.STEP, self.name, digest, self._module)
+
+    @functools.cached_property
+    def _module(self) -> bytes:
+        """The hash of the function's module, or nothing if `name` states that any step with that name is this one."""
+        module = function_name(self._function).partition(":")[0]
+        return b"" if self._is_named else blake2b(module.encode(), digest_size=_MODULE_BYTES).digest()
 
     async def _run_until_saved(
         self, run: Run, call: Call, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -242,7 +253,7 @@ class _Step:
                         return error
                 finally:
                     withdraw_parts(run.state.running, step_try)
-            if run.state.settings.replays:
+            if run.state.settings.replays and not run.state.is_cancelled:
                 await run.waits.restart("replaying its steps")
         return None
 
@@ -303,7 +314,7 @@ class _Step:
         if (outer := CURRENT_STEP.get(None)) is not None:
             digest = b""
             with suppress(TypeError, ParamsInvalid):
-                digest = self._hasher.read(args, kwargs).digest
+                digest = self._hasher.read(args, kwargs, is_old=True).digest
             outer.counts[self.name, digest] += 1
             call = CallId(CallKind.STEP, self.name, digest, b"", outer.counts[self.name, digest])
             key = digest_of_call(call, KEY_BYTES, outer.key)

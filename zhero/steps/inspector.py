@@ -26,7 +26,6 @@ class Inspector:
         self._scope = scope
         self._lock = threading.Lock()
         self._questions: dict[object, list[Callable[[JobTasks], None]]] = {}  # by event loop
-        self._pending: set[object] = set()
         self._check: concurrent.futures.Future[None] | None = None
 
     @property
@@ -59,17 +58,6 @@ class Inspector:
             with suppress(*[asyncio.CancelledError] * is_cancelled):
                 await asyncio.sleep(0)
         return answer.result()
-
-    def ask_soon(self, question: Callable[[JobTasks], None]) -> None:
-        """Like `ask`, but without waiting. A question that is already pending is not added again."""
-
-        def ask(tasks: JobTasks) -> None:
-            self._pending.discard(question)
-            question(tasks)
-
-        if (loop := self.loop) is not None and _IS_READABLE.get(type(loop), True) and question not in self._pending:
-            self._pending.add(question)
-            self._submit(loop, ask, None)
 
     def _submit[T](
         self, loop: asyncio.AbstractEventLoop, question: Callable[[JobTasks], T], unknown: T

@@ -5,7 +5,7 @@
 
 import functools
 import typing
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from typing import Any, cast, overload
 
 from ..channel import Channel, require_no_event_loop
@@ -20,6 +20,7 @@ from ..concurrency.blocking import drive
 from ..core.limits import KEY_MAX_LENGTH, MESSAGE_MAX_BYTES
 from ..core.schema.mail import Letter
 from ..errors import ParamsInvalid, StepChanged, TaskInvalid
+from ..runtime.execution.lost_context import calling_scope
 from ..tasks.enqueue import Prepared, prepare
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
@@ -28,6 +29,7 @@ from ..tasks.template import HubBase, definition_of
 from ..units import Duration
 from ..views.redaction import HIDDEN
 from .names import check_name
+from .own_calls import digest_of, once
 from .plain_readers import PlainReader
 from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
 from .replay import Request
@@ -250,11 +252,18 @@ class Message[T]:
 
 
 async def _send(hub: HubBase, sending: Sending, start: object, params: Mapping[str, Any] | None) -> bool:
-    if start is not None:
-        return await deliver_or_start(hub, sending, _prepare_start(hub, sending, start, params))
-    if params is not None:
+    if start is None and params is not None:
         raise ParamsInvalid(f"message {sending.name}: `params` are for the job that it starts: pass `start` too")
-    return await deliver(hub._channel, sending)
+    prepared = None if start is None else _prepare_start(hub, sending, start, params)
+
+    def send(token: bytes | None) -> Awaitable[bool]:
+        call = sending._replace(token=token) if token else sending
+        return deliver(hub._channel, call) if prepared is None else deliver_or_start(hub, call, prepared)
+
+    if calling_scope() is None:
+        return await send(None)
+    digest = digest_of([sending.job_id.encode(errors="replace"), sending.key.encode(), sending.value])
+    return bool(await once(Request(CallKind.STEP, f"{sending.name}.send", digest), send))
 
 
 def _prepare_start(hub: HubBase, sending: Sending, task: object, params: Mapping[str, Any] | None) -> Prepared:

@@ -1,4 +1,7 @@
-"""The rule for the names of steps, sleeps and messages, and for the keys of messages."""
+"""The names of steps, sleeps and messages, and the keys of messages: their rule, and their words in errors."""
+
+from ..codec.step_record import CallId, CallKind
+from .replay import Request
 
 STEP_NAME_MAX_LENGTH = 200
 """The maximum length of such a name or key. Every entry of the record repeats it."""
@@ -11,3 +14,9 @@ def check_name(value: object, *, may_be_empty: bool = False) -> str:
     if not (value or may_be_empty):
         raise ValueError("expected a text that is not empty")
     return value
+
+
+def describe(call: CallId | Request) -> str:
+    """Return the words for a call in an error."""
+    kind = {CallKind.QUEUED: "message", CallKind.CHILD: "call"}.get(call.kind, call.kind.name.lower())
+    return f"the {kind} {call.name}" if call.name else f"a {kind}"

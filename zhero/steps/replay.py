@@ -1,19 +1,25 @@
 """The calls that earlier runs have saved. A run *claims* each of them at most once.
 
-Calls with one name and equal arguments form a *series*, and differ only in their count. Parallel branches reach their
-calls in another order in each run, so each branch counts its own calls, and is identified by its first call.
+A call is identified by its name, its arguments and its count in its branch. Calls with one name and equal arguments
+form a *series*. Parallel branches reach their calls in another order in each run, so each branch counts its own calls,
+and is identified by its first call.
 """
 
 import threading
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple, Protocol
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
+from operator import attrgetter
+from typing import NamedTuple
 
-from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry
-from .callees import Callee, StepFunction
+from ..codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, digest_of_call
 
 FIRST_CALL = b"*"
 """The end of the branch id that the first calls of all branches with one parent share."""
+EARLY = b"--"
+"""The branch id of the calls of `enqueue` and `send` that a job has made before it had a record."""
+_NAMES = b"\n"
+_DURATION = attrgetter("digest")
 
 Series = tuple[CallKind, str, bytes]
 
@@ -24,102 +30,147 @@ def is_first(branch: bytes) -> bool:
 
 
 class Request(NamedTuple):
-    """A call as the code makes it. `CallId` describes the first fields, and only a step has the others."""
+    """A call as the code makes it. `CallId` describes the first fields.
+
+    Attributes:
+        module: For a step without the option `name`, the hash of its module. Two modules can have equal names.
+        earlier_names: For a call of a renamed task, the names that the call had before.
+    """
 
     kind: CallKind
     name: str
     digest: bytes
-    function: StepFunction | None = None
-    callee: Callee = Callee()
+    module: bytes = b""
+    earlier_names: tuple[str, ...] = ()
 
-
-class Match(Protocol):
-    """The search for the saved form of one call."""
-
-    def is_contested(self) -> bool:
-        """Return whether another branch may have a better claim to a saved call that this one could get."""
-        ...
-
-    def claim(self, rank: int) -> CallId | None:
-        """Claim a saved call that fits with a rank of `RANKS`. Rank 0 is certain, and higher ones fit worse."""
-        ...
-
-    def conflict(self, claimed: CallId | None) -> str | None:
-        """Return the message of a `StepChanged`, if an earlier call of this run has got the saved form of this one."""
-        ...
-
+    @property
     def origin(self) -> bytes:
-        """Return the `RecordEntry.origin` of the call, if it is new."""
-        ...
-
-
-RANKS = range(6)
+        """The `RecordEntry.origin` of the call. With the earlier names, the code of a rollback finds it too."""
+        return self.module or b"".join([_NAMES + name.encode() for name in self.earlier_names])
 
 
 class Replay:
-    """The saved calls of a job, and which of them the current run has claimed. Hold `lock` to use it."""
+    """The saved calls of a job, and which of them the current run has claimed. Any thread may use it."""
 
     def __init__(self, entries: Iterable[RecordEntry]) -> None:
-        self.lock = threading.RLock()
         self.claim_count = 0
         self.saved: dict[CallId, list[RecordEntry]] = {}
-        self._counts = Counter[tuple[Series, bytes]]()
-        self._new: set[CallId] = set()
-        self._unclaimed: defaultdict[Series, dict[CallId, None]] = defaultdict(dict)
-        self._unclaimed_steps: defaultdict[str, dict[CallId, None]] = defaultdict(dict)
-        self._last: dict[bytes, CallId] = {}  # by branch
         for entry in entries:
-            self._add(entry)
-
-    def _add(self, entry: RecordEntry) -> None:
-        call = entry.call
-        if call not in self.saved:
+            self.saved.setdefault(entry.call, []).append(entry)
+        self._lock = threading.RLock()
+        self._counts = Counter[tuple[Series, bytes]]()
+        self._claim_counts = Counter[bytes]()  # by branch
+        self._new: set[CallId] = set()
+        self._unclaimed = defaultdict[Series, dict[CallId, None]](dict)
+        self._missing = dict.fromkeys(call for call, saved in self.saved.items() if must_be_reached(saved[-1]))
+        self._by_branch = defaultdict[bytes, list[CallId]](list)
+        self._first_sleeps = defaultdict[bytes, deque[CallId]](deque)
+        self._later_names = defaultdict[str, set[str]](set)
+        for call, (first, *_) in self.saved.items():
             self._unclaimed[call[:3]][call] = None
-            if call.name:  # A sleep without a name can be claimed early, by one that a deploy has added.
-                self._last[call.branch] = call
-        self.saved.setdefault(call, []).append(entry)
-        # A replay can cancel a parallel branch before it reaches the call in which it was cancelled.
-        if call.kind in (CallKind.STEP, CallKind.CHILD) and (
-            entry.outcome is not EntryOutcome.CANCELLED or not call.branch
-        ):
-            self._unclaimed_steps[call.name][call] = None
+            self._by_branch[call.branch].append(call)
+            if _is_unnamed_sleep(call) and is_first(call.branch):
+                self._first_sleeps[call.branch].append(call)
+            for name in first.origin.split(_NAMES)[1:]:
+                self._later_names[name.decode(errors="replace")].add(call.name)
 
     def entries_of(self, call: CallId) -> Sequence[RecordEntry]:
         """Return the entries that earlier runs have saved for a call, oldest first."""
         return self.saved.get(call, ())
 
-    def count(self, series: Series, branch: bytes) -> CallId:
-        """Count a call, and return the identity that it has if the code has not changed."""
-        self._counts[series, branch] += 1
-        return CallId(*series, branch, self._counts[series, branch])
+    def has_unclaimed(self, series: Series) -> bool:
+        return bool(self._unclaimed.get(series))
 
-    def add_new(self, call: CallId) -> CallId:
-        """Return the identity of a counted call that has no saved form. It is the same in every run."""
-        while call in self.saved or call in self._new:
-            call = call._replace(number=call.number + 1)
-        self._new.add(call)
-        return call
+    def identify(self, request: Request, branch: bytes) -> CallId:
+        """Count a call and return its identity, which is equal in every run. Claim its saved form if it has one."""
+        with self._lock:
+            series = self._series_of(request)
+            self._counts[series, branch] += 1
+            counted = CallId(*series, branch, self._counts[series, branch])
+            if self.saved and (call := self._saved_form(request, counted)) is not None:
+                return self._claim(call)
+            while counted in self.saved or counted in self._new:
+                counted = counted._replace(number=counted.number + 1)
+            self._new.add(counted)
+            return counted
 
-    def claim(self, call: CallId) -> CallId:
+    def claim_equal(self, request: Request, *, is_early: bool = False) -> CallId | None:
+        """Claim a missing call of any branch that has the name and the arguments of a request."""
+        with self._lock:
+            calls = self._unclaimed.get(self._series_of(request), ())  # The early ones come first.
+            call = next((it for it in calls if it in self._missing and self._has_module(it, request)), None)
+            return self._claim(call) if call is not None and (call.branch == EARLY) == is_early else None
+
+    def pair_sleeps(self, new: Iterable[CallId]) -> dict[CallId, CallId]:
+        """Claim the saved forms of the sleeps with which some branches have begun, and return them by those sleeps.
+
+        If they have the saved durations, the branches have only begun in another order. Otherwise they have jitter.
+        """
+        pairs, groups = dict[CallId, CallId](), defaultdict[bytes, list[CallId]](list)
+        for call in new:
+            if _is_unnamed_sleep(call) and is_first(call.branch):
+                groups[call.branch].append(call)
+        with self._lock:
+            for branch, calls in groups.items():
+                saved = [it for it in self._by_branch[branch] if _is_unnamed_sleep(it) and it in self._missing]
+                del saved[len(calls) :]
+                if sorted(map(_DURATION, calls)) == sorted(map(_DURATION, saved)):
+                    calls.sort(key=_DURATION)
+                    saved.sort(key=_DURATION)
+                pairs |= zip(calls, map(self._claim, saved), strict=False)
+        return pairs
+
+    def first_missing(self, is_abandoned: Callable[[CallId], bool]) -> CallId | None:
+        """Return the first saved call that the run has yet to reach, or None if its replay is complete."""
+        with self._lock:
+            while (call := next(iter(self._missing), None)) is not None and is_abandoned(call):
+                del self._missing[call]
+            return call
+
+    def parent_of(self, branch: bytes) -> bytes:
+        """Return the id of the branch that has started a saved branch, or that has started some first calls."""
+        return branch.removesuffix(FIRST_CALL) if is_first(branch) else self._parents.get(branch, b"")
+
+    @cached_property
+    def _parents(self) -> dict[bytes, bytes]:
+        return {digest_of_call(call): call.branch[: -len(FIRST_CALL)] for call in self.saved if is_first(call.branch)}
+
+    def _series_of(self, request: Request) -> Series:
+        names = request.name, *request.earlier_names, *self._later_names.get(request.name, ())
+        return next(filter(self.has_unclaimed, [(request.kind, name, request.digest) for name in names]), request[:3])
+
+    def _saved_form(self, request: Request, counted: CallId) -> CallId | None:
+        branch = counted.branch
+        # The duration of a sleep can have jitter, so its position identifies it. Parallel ones need `pair_sleeps`.
+        if _is_unnamed_sleep(counted) and is_first(branch):
+            saved = self._first_sleeps[branch]
+            call = saved.popleft() if saved else None
+            return call if call is not None and call.digest == counted.digest and self._is_unclaimed(call) else None
+        if _is_unnamed_sleep(counted):
+            for call in self._by_branch[branch][(position := self._claim_counts[branch]) : position + 1]:
+                if _is_unnamed_sleep(call) and self._is_unclaimed(call):
+                    return call
+        return counted if self._is_unclaimed(counted) and self._has_module(counted, request) else None
+
+    def _has_module(self, call: CallId, request: Request) -> bool:
+        origin = self.saved[call][0].origin
+        return not origin or origin.startswith(request.module)
+
+    def _is_unclaimed(self, call: CallId) -> bool:
+        return call in self._unclaimed.get(call[:3], ())
+
+    def _claim(self, call: CallId) -> CallId:
         del self._unclaimed[call[:3]][call]
-        self._unclaimed_steps[call.name].pop(call, None)
+        self._missing.pop(call, None)
+        self._claim_counts[call.branch] += 1
         self.claim_count += 1
         return call
 
-    def unclaimed(self, series: Series) -> Iterable[CallId]:
-        return self._unclaimed.get(series, ())
 
-    def is_unclaimed(self, call: CallId) -> bool:
-        return call in self.unclaimed(call[:3])
+def must_be_reached(last: RecordEntry) -> bool:
+    """Return whether every run makes the call with this last entry. A replay can cancel a parallel branch sooner."""
+    return last.outcome is not EntryOutcome.CANCELLED or not last.call.branch
 
-    def has_old_call(self, series: Series) -> bool:
-        """Return whether zhero 0.4.0 has saved an unclaimed call of a step."""
-        with self.lock:
-            return any(not self.saved[call][0].origin for call in self.unclaimed(series))
 
-    def unclaimed_steps(self, name: str) -> Iterable[CallId]:
-        return self._unclaimed_steps.get(name, ())
-
-    def is_behind(self, branch: bytes) -> bool:
-        """Return whether a branch has not reached the last call that it has saved."""
-        return not is_first(branch) and branch in self._last and self.is_unclaimed(self._last[branch])
+def _is_unnamed_sleep(call: CallId) -> bool:
+    return call.kind is CallKind.SLEEP and not call.name

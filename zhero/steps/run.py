@@ -1,48 +1,52 @@
 """One run of a job with durable steps: which call each branch makes, and when a new call may begin."""
 
 import asyncio
+import sys
 import threading
 import time
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager
-from typing import Any, NamedTuple, cast
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from typing import Any, NamedTuple, NoReturn, cast
 
 from ..codec.step_record import (
     CallId,
     CallKind,
     EntryOutcome,
-    Pause,
     RecordEntry,
     digest_of_call,
     is_step_record,
+    patch_entry,
     read_entries,
+    read_patches,
 )
+from ..codec.values import encode
 from ..concurrency.blocking import running_loop, sleep
 from ..concurrency.thread_context import has_context_of_pool, has_inherited_context
+from ..core.limits import DURATION_MAX_MS
+from ..core.schema.cleanups import is_cleanup
 from ..core.schema.continuations import continuation_of
-from ..errors import NotRunning, Snooze, TaskInvalid, ZheroError
+from ..core.schema.idempotency import KEY_BYTES, idempotency_key_of
+from ..errors import NotRunning, Skip, Snooze, TaskInvalid, ZheroError
 from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
+from ..runtime.execution.lost_context import calling_scope, watch_threads
 from ..runtime.execution.step_scope import SCOPE, Continuing, StepScope
-from .branches import BRANCH, SETTLE_S, Branch, current_branch
-from .callees import Description
-from .divergence import Divergence
-from .identities import Identities
+from .branches import BRANCH, SETTLE_S, Branch, current_branch, settle
 from .mail import RunMail
+from .names import describe
+from .new_calls import NewCalls
 from .order import ReplayOrder
-from .overtaking import OvertakingTimers
 from .parts import unsaved_layout
-from .pauses import Pauses
-from .replay import FIRST_CALL, Replay, Request, is_first
+from .replay import EARLY, FIRST_CALL, Replay, Request, is_first
 from .saved_errors import dump_error, load_error
 from .state import RunState
 from .timeouts import Timeouts
-from .waits import BranchWait, Waits
+from .waits import Waits
 
-KEY_BYTES = 16
 CANCELLATION_WAIT_S = 5.0
-"""How much longer than in the earlier run a cancelled call waits for its cancellation, before it is made after all."""
+"""How long a call that an earlier run has cancelled waits for its cancellation, before it counts as a new call."""
+_IS_UNCHANGED = nullcontext()
 
 
 class Call(NamedTuple):
@@ -56,42 +60,55 @@ class Call(NamedTuple):
     id: CallId
     origin: bytes
     reached_after_s: int
-    pause: Pause | None
     saved: list[RecordEntry]
     cancel_at_ms: int | None = None
 
     def entry(self, outcome: EntryOutcome, data: bytes = b"", duration_ms: int = 0, until_ms: int = 0) -> RecordEntry:
         entry = RecordEntry(self.id, outcome, not self.id.branch, duration_ms, until_ms, data)
-        pause = None if self.saved else self.pause
-        return entry._replace(reached_after_s=self.reached_after_s, pause=pause, origin=self.origin)
+        return entry._replace(reached_after_s=self.reached_after_s, origin=self.origin)
+
+    @property
+    def is_unfinished(self) -> bool:
+        return not self.saved or self.saved[-1].outcome is EntryOutcome.WAITING
 
 
-_attach_lock = threading.Lock()
+_attach_lock, _early_lock = threading.Lock(), threading.Lock()
 
 
-def current_run() -> Run | None:
-    """Return the run of the calling code, or None outside a task's function and inside a step."""
-    scope = SCOPE.get(None)
-    if scope is None or CURRENT_STEP.get(None) is not None or (running := RUNNING.get(None)) is None:
-        return None
-    if has_context_of_pool() or (scope.main is None and has_inherited_context()):  # The thread works for others.
+def current_run(operation: str) -> Run | None:
+    """Return the run of the calling code, or None outside a task's function and inside a step.
+
+    Raises:
+        TaskInvalid: The job has passed the calling code to a thread without its context.
+    """
+    scope = calling_scope()
+    if scope is None:
+        # An asyncio task that outlives the function must not run its steps as ordinary calls.
+        ended = SCOPE.get(None) if CURRENT_STEP.get(None) is None and not has_inherited_context() else None
+        return None if ended is None else cast("Run | None", ended.run)
+    if scope is not SCOPE.get(None) or has_context_of_pool():
+        raise TaskInvalid(
+            f"{operation} was called in a thread that lacks the job's context, so it could not be saved: use "
+            "`asyncio.to_thread`, or pass a copy, as in `pool.submit(contextvars.copy_context().run, function)`"
+        )
+    if (running := RUNNING.get(None)) is None:
         return None
     refuse_in_batch("durable steps, sleeps, `receive` or `invoke`")
     with _attach_lock:
-        if scope.run is None and scope.main is not None:
+        if scope.run is None:
             scope.run = Run(running, scope)
-    return cast("Run | None", scope.run)
+            scope.run.take_early_calls()
+    return cast("Run", scope.run)
 
 
 def run_for_wait(operation: str) -> Run:
     """Return the current run for an operation that can suspend it, or raise an error that says where to call it."""
-    if (run := current_run()) is not None:
+    if (run := current_run(operation)) is not None:
         return run
     if SCOPE.get(None) is not None and CURRENT_STEP.get(None) is not None:
         raise TaskInvalid(f"{operation} was called inside a step, which cannot be suspended: call it in the task")
     raise NotRunning(
-        f"{operation} was called outside a job: enqueue the task, and in a test use `zhero.testing.TestNode`. A thread "
-        "that a job starts needs a copy of the job's context, as `asyncio.to_thread` makes"
+        f"{operation} was called outside a job: enqueue the task, and in a test use `zhero.testing.TestNode`"
     )
 
 
@@ -99,7 +116,6 @@ class Run:
     """The calls of one run. Steps, sleeps and messages use it together with its `state` and its `waits`.
 
     Attributes:
-        seen: The objects whose methods the run has called, for `StepFunction.describe`.
         received: The `PlainReader` that has taken each plain message in this run, by its name and its key.
         queues: The `QueueReader` of each queued message, by name.
     """
@@ -116,46 +132,92 @@ class Run:
         self.timeouts = Timeouts(self.state, entries)
         self.waits = Waits(self.state, self.timeouts)
         self.replay = Replay(entry for entry in entries if entry.is_call)
-        self.seen: dict[int, Description] = {}
         self.mail = RunMail(self.state, self.waits, entries)
         self.received: dict[tuple[str, str], object] = {}
         self.queues: dict[str, Any] = {}
-        self._pauses = Pauses(self.state)
-        self._order = ReplayOrder(
-            entries, self._pauses, scope.main.get_loop() if isinstance(scope.main, asyncio.Task) else None
-        )
-        self._identities = Identities(self.state, self.replay, self._order, self.waits)
-        self._timers = OvertakingTimers(self.state, self._pauses, self._order, entries)
-        self._divergence = Divergence(self.replay)
+        self._order = ReplayOrder(self.state, entries)
+        self._new_calls = NewCalls(self.state, self.replay, self._order, self.waits)
+        self._patches = dict.fromkeys(read_patches(entries), True)
+        self._is_cleanup = is_cleanup(running.run.header)
+        self._is_cancelling = False
         self._settled_claim_count = 0
         self._receiving: dict[CallId, Call] = {}
+        watch_threads()
+
+    def take_early_calls(self) -> None:
+        """Implements `AttachedRun`."""
+        with _early_lock:
+            taken = [*(calls := self.state.scope.early_calls)]
+            del calls[: len(taken)]
+        for request, result, error in () if self.state.has_old_record else taken:
+            call = Call(self.replay.identify(request, EARLY), request.origin, 0, [])
+            outcome = EntryOutcome.RAISED if error else EntryOutcome.RETURNED
+            self.state.defer(call.entry(outcome, error or encode(result, "result"), until_ms=self.state.now_ms()))
+
+    def is_patched(self, name: str) -> bool:
+        """Implements `patched`. A job that still has calls to replay has passed this place in an earlier run."""
+        if name not in self._patches and self._patches.setdefault(name, self._new_calls.first_missing() is None):
+            self.state.defer(patch_entry(name))
+        return self._patches[name]
 
     @asynccontextmanager
-    async def call(self, request: Request) -> AsyncGenerator[Call]:
-        """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
-        call = await self._identify(request)
-        branch = digest_of_call(call.id) if is_first(call.id.branch) else call.id.branch
-        with self._pauses.during(call.id, branch), self._keeping_message(call):
-            call = await self._await_turn(call)
-            if request.kind is not CallKind.STEP and call.saved and call.saved[-1].outcome is EntryOutcome.RAISED:
-                raise load_error(request.name, call.saved[-1].data)
-            try:
-                if is_new := not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
-                    await self._prepare_outcome(call, request)
-                yield call
-                if is_new:
-                    await self._deliver(call)
-            except asyncio.CancelledError:
-                if self.state.is_open() and running_loop() is not None:
-                    await self._note_cancellation(call)
-                raise
-            except Exception as error:  # A signal handler can raise an error in a thread that waits.
-                if request.kind is not CallKind.STEP and self.state.is_open() and not isinstance(error, ZheroError):
-                    self.state.defer(call.entry(EntryOutcome.RAISED, dump_error(error)))
-                raise
-            finally:
-                self._timers.end(call.id)
-            await self.timeouts.replay_expiry(call.id)
+    async def call(self, request: Request, *, is_transactional: bool = True) -> AsyncGenerator[Call]:
+        """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again.
+
+        Args:
+            is_transactional: Whether the rollback of a transaction around the call could undo its work.
+        """
+        with self._cleanup_if_cancelled(request), self._order.calling():
+            call = await self._identify(request, is_transactional=is_transactional)
+            if not call.saved:
+                async with self._noting_interruption(call):
+                    call = await self._admit(call, request)
+            with self._keeping_message(call):
+                call = await self._await_turn(call)
+                if request.kind is not CallKind.STEP and call.saved and call.saved[-1].outcome is EntryOutcome.RAISED:
+                    raise load_error(request.name, call.saved[-1].data)
+                async with self._noting_interruption(call):
+                    if is_new := call.is_unfinished:
+                        await self._prepare_outcome(call)
+                    yield call
+                    if is_new:
+                        with self.state.busy():
+                            await self._order.await_gap()
+                if self.state.is_cancelled:  # A thread cannot be interrupted, so its step has finished.
+                    self.state.require_open()
+                await self.timeouts.replay_expiry(call.id)
+
+    def _cleanup_if_cancelled(self, request: Request) -> AbstractContextManager[None]:
+        """Let a step of a cancelled job run if an `except` or `finally` block makes the call or starts its branch."""
+        if not self.state.is_cancelled or request.kind is not CallKind.STEP:
+            return _IS_UNCHANGED
+        main, current, known = self.state.scope.main, current_branch(), BRANCH.get(Branch(None, b""))
+        # A plain function may start further threads because it has not noticed the cancellation.
+        is_new_branch = isinstance(main, asyncio.Task) and current not in (main, known.owner)
+        return self.state.cleanup_call() if sys.exception() or is_new_branch or known.is_cleanup else _IS_UNCHANGED
+
+    @asynccontextmanager
+    async def _noting_interruption(self, call: Call) -> AsyncGenerator[None]:
+        try:
+            yield
+        except asyncio.CancelledError:
+            if self.state.is_open() and running_loop() is not None:
+                await self._note_cancellation(call)
+            raise
+        except Exception as error:  # A signal handler can raise an error in a thread that waits.
+            if call.id.kind is not CallKind.STEP and self.state.is_open() and not isinstance(error, ZheroError):
+                self.state.defer(call.entry(EntryOutcome.RAISED, dump_error(error)))
+            raise
+
+    async def _admit(self, call: Call, request: Request) -> Call:
+        """Return when a call without a saved form may begin. It may turn out to be the call of another branch."""
+        if self._is_cleanup and not self.state.is_cancelled:
+            await self._raise_cancellation()
+        if (equal := await self._new_calls.require_replayed(call.id, request)) == call.id:
+            return call
+        if call.id.branch and equal.branch:  # The calls that follow are likely to be those of that branch too.
+            self._enter_branch(equal)
+        return call._replace(id=equal, saved=[*self.replay.entries_of(equal)])
 
     @contextmanager
     def _keeping_message(self, call: Call) -> Generator[None]:
@@ -172,28 +234,31 @@ class Run:
             if self.state.scope.main is not None:
                 del self._receiving[call.id]
 
-    async def _deliver(self, call: Call) -> None:
-        """Return when a new outcome may reach the code."""
-        with self.state.busy():
-            await self._order.await_gap(has_rivals=self._pauses.unfinished_count > 1)
-        self._timers.note_outcome(call.id)
-
-    async def _prepare_outcome(self, call: Call, request: Request) -> None:
+    async def _prepare_outcome(self, call: Call) -> None:
         """Return when a call that has no saved outcome may get one."""
+        if self._is_cleanup and not self.state.is_cancelled:
+            await self._raise_cancellation()
+        if call.saved and self.state.settings.is_dry:
+            await self._new_calls.require_replayed(call.id)
         with self.state.busy():
             await self.timeouts.watch(call.id)
-            if call.id.branch or call.saved:  # A call that a deploy has added to the task itself precedes the replay.
-                await self._order.replay_pauses()
-        if call.pause is not None:
-            self._timers.take_expired()  # The pause accounts for them.
-        if call.id.branch:
-            self._timers.begin(call.id)
-        if request.function is not None and not self.replay.entries_of(call.id):
-            await self._identities.require_replayed(call.id, request.function)
-            self._divergence.note_new_step(call.id)
+        if self.state.settings.is_dry:
+            await self.waits.restart("its replay matches its record", DURATION_MAX_MS)
         # The new outcome could cancel another branch that has not yet replayed what it has done.
         if (call.id.branch or call.saved) and not self._order.is_finished:
-            await self._identities.await_stall()
+            await self._new_calls.await_stall()
+
+    async def _raise_cancellation(self) -> NoReturn:
+        """In a cleanup job, cancel the task's function once all branches have come as far as in the cancelled job."""
+        is_first_branch, self._is_cancelling = not self._is_cancelling, True
+        with self._new_calls.holding():
+            if is_first_branch:
+                await self._new_calls.await_stall()
+                self.state.cancel()
+            while self.state.is_open():
+                await sleep(SETTLE_S)
+            await settle()  # The cancellation of the main task arrives here, unless that task does not await this one.
+        raise asyncio.CancelledError
 
     async def _await_turn(self, call: Call) -> Call:
         """Wait until a call may get its saved outcome, and return the call without its earlier cancellations."""
@@ -202,8 +267,6 @@ class Run:
             if self.timeouts.has_saved(call.id):
                 call = call._replace(cancel_at_ms=await self._restore_timeouts(call))
             await self._order.await_turn(call.id)
-            with self._order.patience():
-                await self._timers.replay(call.id)
         if last is EntryOutcome.CANCELLED:
             if call.id.kind is CallKind.QUEUED:  # The call has given its message back.
                 call.saved[:] = [entry for entry in call.saved if entry.outcome is not EntryOutcome.RETURNED]
@@ -218,13 +281,12 @@ class Run:
         if call.saved[-1].outcome is not EntryOutcome.WAITING:
             return await self.timeouts.restore(call.id)
         # A deadline that has passed must not cancel other branches before they have replayed their outcomes.
-        await self._identities.await_stall()
+        await self._new_calls.await_stall()
         cancel_at_ms = await self.timeouts.restore(call.id, is_waiting=True)
         await self.timeouts.enforce(until_ms=0)  # The wait itself decides about the deadlines that have passed.
         return cancel_at_ms
 
     async def _note_cancellation(self, call: Call) -> None:
-        self._timers.note_outcome(call.id)
         age_ms = round(1000 * self.state.age_s())
         entry = call.entry(EntryOutcome.CANCELLED, duration_ms=age_ms)._replace(seen_after=self.state.entry_count)
         with self.state.busy():
@@ -233,32 +295,39 @@ class Run:
             finally:
                 self.state.defer(entry)
 
-    async def _identify(self, request: Request) -> Call:
+    async def _identify(self, request: Request, *, is_transactional: bool) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self.state.require_open()  # A saved step in a `finally` block must not hide the suspension.
-        kind, name = request.kind, request.name
-        if is_in_transaction() or await self._is_in_outer_transaction():
+        if is_transactional and (is_in_transaction() or await self._is_in_outer_transaction()):
             raise TaskInvalid(
-                f"the {kind.name.lower()} {name} is inside a database transaction, whose rollback would undo work that "
-                "counts as done: move `transaction.atomic` into a step"
+                f"{describe(request)} is inside a database transaction, whose rollback would undo work that counts as "
+                "done: move `transaction.atomic` into a step"
+            )
+        if (unrecorded := self.state.scope.unrecorded) and not self.state.has_old_record:
+            raise TaskInvalid(
+                f"{describe(request)} comes after {unrecorded}, so every later run of the job would repeat that: move "
+                "it into a step"
             )
         self.state.activity += 1
         current, branch = current_branch(), BRANCH.get(Branch(None, b""))
         if current == self.state.scope.main:  # asgiref copies the context variables of a thread back to its caller.
             branch = Branch(current, b"")
         is_new_branch = branch.owner != current
-        reached_after_s, pause = round(self.state.age_s()), self._pauses.measure(branch.id, is_parent=is_new_branch)
-        call, origin = await self._identities.identify(request, branch.id + FIRST_CALL * is_new_branch)
+        call = self.replay.identify(request, branch.id + FIRST_CALL * is_new_branch)
         saved = [*self.replay.entries_of(call)]
         if is_new_branch:
-            BRANCH.set(branch := Branch(current, digest_of_call(call)))
-            self.state.owners[branch.id] = current
+            self._enter_branch(call)
             if isinstance(current, int) and not saved and await self.timeouts.surround_thread():
                 raise TaskInvalid(
-                    f"the {kind.name.lower()} {name} runs in a thread, which the timeout of asyncio around it cannot "
-                    "stop: write an `async def` step, and move the timeout and `to_thread` into it"
+                    f"{describe(request)} runs in a thread, which the timeout of asyncio around it cannot stop: write "
+                    "an `async def` step, and move the timeout and `to_thread` into it"
                 )
-        return Call(call, origin, reached_after_s, pause, saved)
+        return Call(call, b"" if self.state.has_old_record else request.origin, round(self.state.age_s()), saved)
+
+    def _enter_branch(self, call: CallId) -> None:
+        branch_id = digest_of_call(call) if is_first(call.branch) else call.branch
+        BRANCH.set(branch := Branch(current_branch(), branch_id, self.state.is_cancelled))
+        self.state.owners[branch.id] = branch.owner
 
     async def _is_in_outer_transaction(self) -> bool:
         """Return whether a plain function has passed the calling coroutine to `async_to_sync` in a transaction."""
@@ -268,21 +337,17 @@ class Run:
 
     async def _await_cancellation(self, call: Call) -> None:
         """Expire the call's timeout, or wait for its task group. Return only if the code no longer cancels the call."""
-        last = call.saved[-1]
         until = time.monotonic() + CANCELLATION_WAIT_S
         try:
             with self.state.busy():
-                if last.data:
-                    await self.timeouts.expire(last.data)
+                if location := call.saved[-1].data:
+                    await self.timeouts.expire(location)
                 while time.monotonic() < until:
                     await sleep(SETTLE_S)
                     self.state.require_open()
-            # A timeout that zhero does not know takes as long as in the earlier run.
-            obstacle = "something that zhero cannot replay has cancelled this call in an earlier run"
-            until_ms = self.state.now_ms() + last.duration_ms
-            await self.waits.wait(BranchWait(until_ms, "waiting to be cancelled again", obstacle=obstacle))
         finally:
             self._order.end_turn(call.id)
+        await self._new_calls.require_replayed(call.id)
         earlier = [entry for entry in call.saved if entry.outcome is not EntryOutcome.CANCELLED]
         if earlier and call.id.kind is not CallKind.STEP:  # The record must show again that the call waits.
             await self.state.save(earlier[-1])
@@ -290,6 +355,8 @@ class Run:
     def key_of(self, call: CallId) -> bytes:
         """Return the idempotency key of a call. It is equal in all runs of one generation of the job."""
         run = self.state.running.run
+        if not self.state.has_old_record:
+            return digest_of_call(call, KEY_BYTES, idempotency_key_of(run))
         generation = continuation_of(run.header.carried).generation
         return digest_of_call(call, KEY_BYTES, run.job.to_bytes(16) + (b"%d" % generation if generation else b""))
 
@@ -306,7 +373,8 @@ class Run:
         # An empty append shows that the cluster can store steps, before the first one has any effect.
         if self.state.deferred or not self.state.running.run.checkpoint:
             await self.state.save_deferred()
-        await self.waits.leave_if_stopping()
+        if not self.state.is_cancelled:
+            await self.waits.leave_if_stopping()
         self.state.require_open()
 
     @property
@@ -318,8 +386,6 @@ class Run:
         """Implements `AttachedRun`."""
         self.waits.memory.end()
         self.mail.close()
-        if running_loop() is not None:
-            self._timers.close()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
         if not isinstance(error, Snooze):
             after_error += self.state.unsaved_failures()
@@ -329,7 +395,6 @@ class Run:
         outcome = await self.state.finish(after_error, is_over=is_over)
         if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
             await self.state.save_if_space(layout)
-        is_restart = self.state.settings.replays or self.state.running.must_yield
-        if (error is None and outcome is None) or (isinstance(outcome, Snooze) and not is_restart):
-            self._divergence.report(self.state.running.run)
+        if outcome is None and self.state.scope.is_cancelled and isinstance(error, asyncio.CancelledError):
+            return None if self.state.running.stop else Skip("the cancelled job has cleaned up")
         return outcome

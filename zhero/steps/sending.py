@@ -31,9 +31,12 @@ class Sending(NamedTuple):
     is_queued: bool
     value: bytes
     text: str | None = None
+    token: bytes | None = None
+    """The idempotency key of a call that a job can repeat. Calls with one token count as one."""
 
     def letter(self) -> Letter:
-        kind, token = LetterKind.QUEUED if self.is_queued else LetterKind.PLAIN, int.from_bytes(os.urandom(16))
+        kind = LetterKind.QUEUED if self.is_queued else LetterKind.PLAIN
+        token = int.from_bytes(self.token or os.urandom(16))
         identity = JobId(token) if self.is_queued and not self.key else message_id(self.name, self.key)
         return Letter(kind, identity, self.name, self.key, self.value, self.text, token >> 65)
 

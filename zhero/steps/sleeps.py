@@ -29,8 +29,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
     Args:
         until: A `Duration`, or a `datetime` with a time zone. A negative duration or a
             time in the past does not pause the job.
-        name: Identifies the sleep. Without a name, it is identified by the call before it. Give a name to a sleep that
-            a deploy adds beside another one.
+        name: Identifies the sleep, and is shown in the job's view. Without a name, its position identifies it.
 
     Raises:
         ParamsInvalid: `until` or `name` is invalid.
@@ -44,7 +43,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
         length_ms = until_ms(timestamp_ms(until), now_ms) if isinstance(until, datetime) else wait_length_ms(until)
     except ValueError as error:
         raise ParamsInvalid(f"zhero.sleep({until!r}, name={name!r}): {error}") from None
-    # The records of zhero 0.4.0 identify a sleep by this digest alone.
+    # Parallel sleeps without names can begin in another order in each run, and differ only in this.
     digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
     async with run.call(Request(CallKind.SLEEP, name, digest)) as call:
         if not call.saved:

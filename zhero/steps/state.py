@@ -2,6 +2,7 @@
 
 A *branch* is an asyncio task or a thread of the job. The run is open until it is suspended, fails permanently, or its
 function ends. A closed run begins no further call, and its outcome is fixed, whatever the task's code does afterwards.
+A cancellation closes the run too, except for the calls that clean up after it.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, NoReturn
 
 from ..channel import Channel, channel_of, parent_node
@@ -25,14 +27,17 @@ from ..codec.step_record import (
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..core.schema.values import Status
 from ..errors import Discard, RecordFull, Snooze
-from ..runtime.execution.context import ON_SAVE, RunningJob
+from ..runtime.execution.context import ON_SAVE, ON_TIMEOUT, RunningJob
 from ..runtime.execution.step_scope import StepScope
 from .branches import SETTLE_S, current_branch, settle
 from .inspector import Inspector
 from .writer import RecordWriter
 
+CLEANUP_MS = 30_000
+"""How long the steps of a cancelled job's `finally` blocks may take together."""
 RESUME_MS = 1_000
 """The delay of the next run, if the cluster has not stored an entry or could not answer."""
+_IS_CLEANUP_CALL: ContextVar[bool] = ContextVar("zhero_is_cleanup_call", default=False)
 
 
 class JobSleeping(Snooze):
@@ -75,6 +80,12 @@ class RunState:
         self._lock = threading.Lock()
         self._outcome: Discard | Snooze | None = None
         self._started_at = time.monotonic()
+        self._cleanup_until: float | None = None
+
+    @property
+    def has_old_record(self) -> bool:
+        """Whether the record has the version of zhero 0.5.0."""
+        return self._writer.is_old
 
     def age_s(self) -> float:
         """Return the time since the run's first call."""
@@ -164,29 +175,59 @@ class RunState:
 
     # --- the end of the run -------------------------------------------------------------------------------------------
 
+    @property
+    def is_cancelled(self) -> bool:
+        return self.scope.is_cancelled or (self.running.stop is Status.CANCELLED and not self.running.interrupted)
+
+    def cancel(self) -> None:
+        """Raise the cancellation in a cleanup job."""
+        self.scope.is_cancelled = True
+        self._cancel_main()
+
+    @contextmanager
+    def cleanup_call(self) -> Generator[None]:
+        """Keep a cancelled run open for the caller, for up to `CLEANUP_MS` from the first such call."""
+        if self._cleanup_until is None:
+            self._cleanup_until = time.monotonic() + CLEANUP_MS / 1000
+            ON_TIMEOUT.get()(self.running, CLEANUP_MS)
+        token = _IS_CLEANUP_CALL.set(True)
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # The garbage collector closes an abandoned coroutine in another context.
+                _IS_CLEANUP_CALL.reset(token)
+
     def fail(self, error: Discard) -> NoReturn:
         """Fail the job permanently, even if its code catches the error."""
-        self.require_open()
+        if self._outcome is not None or not self.is_cancelled:
+            self.require_open()
         self._outcome = error
         raise error
 
     def suspend(self, snooze: Snooze) -> NoReturn:
         self.require_open()
-        self._outcome, main = snooze, self.scope.main
+        self._outcome = snooze
+        self._cancel_main()
+        self._unwind()
+
+    def _cancel_main(self) -> None:
         # Without this, `gather(return_exceptions=True)` and `TaskGroup` would let the task's code go on.
-        if isinstance(main, asyncio.Task) and main is not current_branch():
+        if isinstance(main := self.scope.main, asyncio.Task) and main is not current_branch():
             if main.get_loop() is running_loop():
                 main.cancel()
             else:  # By then, the asyncio task may be running another job.
                 main.get_loop().call_soon_threadsafe(lambda: self.scope.main is main and main.cancel())
-        self._unwind()
 
     @property
     def is_suspended(self) -> bool:
         return isinstance(self._outcome, Snooze)
 
     def is_open(self) -> bool:
-        return self._outcome is None and self.scope.main is not None and self.running.stop is None
+        if self._outcome is not None or self.scope.main is None:
+            return False
+        if self.is_cancelled and self.running.stop is not Status.TIMED_OUT and not self.running.interrupted:
+            return _IS_CLEANUP_CALL.get() and time.monotonic() < (self._cleanup_until or 0)
+        return self.running.stop is None
 
     def require_open(self) -> None:
         if not self.is_open():
@@ -229,7 +270,7 @@ def _unhandled_children(entries: Iterable[RecordEntry]) -> dict[RecordEntry, Rec
             last_begun = last_begun if entry.call in latest else index
             latest[entry.call] = entry
             if entry.call.kind is CallKind.CHILD and entry.outcome is EntryOutcome.WAITING:
-                waiting[entry.call] = entry._replace(pause=None)
+                waiting[entry.call] = entry
         elif (failure := read_failure(entry)) is not None and failure[0].kind is CallKind.STEP:
             last_begun = index
     errors = [latest[call] for call in waiting if latest[call].outcome is EntryOutcome.RAISED]

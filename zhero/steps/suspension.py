@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from ..runtime.execution import step_scope
-from ..system.signals import has_alarm
 from ..tasks.uncommitted import has_uncommitted_writes, is_safe_to_close, open_connections, resource_of
 from .asyncio_internals import (
     Function,
@@ -22,7 +21,6 @@ from .asyncio_internals import (
     is_in_async_to_sync,
     managers_inside,
     threads_in_variables,
-    timers_of,
 )
 from .branches import JobTasks, settle
 from .inspector import warn_once
@@ -55,10 +53,6 @@ async def find_obstacle(state: RunState, waiting: Collection[object]) -> str | N
     Args:
         waiting: The asyncio tasks and the threads that are in a durable wait.
     """
-    is_in_child = state.running.node is None  # Elsewhere, the alarm belongs to the application.
-    if is_in_child and has_alarm():
-        return "it has set an alarm signal"
-
     if isinstance(state.scope.main, int) and any(
         isinstance(owner, int) for branch, owner in state.owners.copy().items() if branch
     ):
@@ -187,7 +181,7 @@ def _interruptions(tasks: JobTasks, waiting: Collection[object]) -> Iterator[str
         for manager in stack.managers:
             if not _is_harmless(manager):
                 yield f"{name} is inside a context manager of the type {_type_name(manager)}"
-        if (stack.alarms and task not in waiting) or any(
+        if (stack.has_alarm and task not in waiting) or any(
             timeout.has_expired or id(timeout.source) not in saved for timeout in stack.timeouts
         ):
             yield f"{name} has a timeout that does not cancel the wait"
@@ -221,12 +215,9 @@ def _saved_timeouts(tasks: JobTasks, waiting: Collection[object]) -> set[int]:
 
 
 def unsaved_timers(tasks: JobTasks, waiting: Collection[object]) -> Iterator[Timer]:
-    """Yield the timers that the job's code has set, and that would start again in another run."""
+    """Return the timers that the job's code has set, and that would start again in another run."""
     saved = _saved_timeouts(tasks, waiting)
-    for timer in timers_of(asyncio.get_running_loop()):
-        is_known = timer.function.module.startswith("zhero.") or not saved.isdisjoint(map(id, timer.targets))
-        if tasks.owns(timer.context) and not is_known:
-            yield timer
+    return (timer for timer in tasks.timers if saved.isdisjoint(map(id, timer.targets)))
 
 
 def caller_in(*stacks: Stack) -> Function:

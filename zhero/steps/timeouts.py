@@ -8,7 +8,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from ..codec.step_record import (
     DEADLINES_RESET,
@@ -22,8 +22,12 @@ from ..codec.step_record import (
 )
 from ..concurrency.blocking import running_loop
 from ..core.limits import DURATION_MAX_MS
-from .asyncio_internals import Timeout, timers_of
+from ..errors import Discard
+from ..system.signals import has_alarm
+from .asyncio_internals import Timeout
 from .branches import BRANCH, SETTLE_S, JobTasks, current_branch
+from .foreign_timers import ADVICE, find_foreign_timer
+from .names import describe
 from .state import RunState
 
 
@@ -84,7 +88,7 @@ class Timeouts:
         branch = BRANCH.get()
 
         def check(tasks: JobTasks) -> bool:
-            if not any(tasks.owns(timer.context) for timer in timers_of(asyncio.get_running_loop())):
+            if not tasks.timers:
                 return False  # This is much faster than reading all tasks.
             direct = [source for task in tasks.all for source in tasks.stack_of(task).direct_timeouts]
             return bool(direct) and any(
@@ -99,16 +103,28 @@ class Timeouts:
     # --- timeouts that have expired between two calls -----------------------------------------------------------------
 
     async def watch(self, call: CallId) -> None:
-        """Remember the timeouts around a call. A replay skips its duration, so they might not expire again."""
+        """Remember the timeouts around a call, which a replay might not reach. Refuse any other kind of timer."""
         self._defer_expiries()
-        if isinstance(task := current_branch(), int) or self._state.inspector.loop is not running_loop():
-            return
-        timeouts: dict[bytes, Timeout] = await self._state.inspector.ask(lambda tasks: tasks.own_timeouts(task), {})
+        task, inspector = current_branch(), self._state.inspector
+
+        def read(tasks: JobTasks) -> tuple[str | None, dict[bytes, Timeout]]:
+            return find_foreign_timer(tasks, task), tasks.own_timeouts(task) if tasks.timers else {}
+
+        # In the node's process, the alarm belongs to the application.
+        foreign, timeouts = "an alarm signal" if self._state.running.node is None and has_alarm() else None, {}
+        if foreign is None and not isinstance(task, int) and inspector.loop is running_loop():
+            foreign, timeouts = await inspector.ask(read, (None, {}))
+        if foreign is not None:
+            self._refuse(call, foreign)
         self._watched.pop(task, None)
-        # The pause before this call records the task's earlier timeouts.
+        # If an earlier timeout of the task does not expire again, the replay fails at this call.
         self._unsaved = {source: item for source, item in self._unsaved.items() if item[0] is not task}
         if watched := [(item, expiry_entry(call, place)) for place, item in timeouts.items() if not item.has_expired]:
             self._watched[task] = watched
+
+    def _refuse(self, call: CallId, timer: str) -> NoReturn:
+        # An ordinary error would end only the call's own asyncio task, which the code might take for its outcome.
+        self._state.fail(Discard(f"{describe(call)} is limited by {timer}, and {ADVICE}"))
 
     def _defer_expiries(self) -> None:
         for task, watched in self._watched.copy().items():
@@ -127,9 +143,7 @@ class Timeouts:
 
         def check(tasks: JobTasks) -> bool:
             around = {item.source for branch in waiting for item in tasks.timeouts_around(branch).values()}
-            for task in tasks.all:
-                new = [item for item in tasks.stack_of(task).timeouts if item.source not in self._unsaved]
-                self._unsaved |= {item.source: (task, item.watch()) for item in new if item.source not in around}
+            self._unsaved |= {item.source: (task, item) for task in tasks.all for item in tasks.stack_of(task).timeouts}
             self._unsaved = {source: item for source, item in self._unsaved.items() if source not in around}
             return any(timeout.has_expired for _, timeout in self._unsaved.values())
 
@@ -147,8 +161,14 @@ class Timeouts:
                 if (timeouts := tasks.timeouts_around(branch))
             }
 
+        def find_foreign(tasks: JobTasks) -> tuple[CallId, str] | None:
+            found = ((call, find_foreign_timer(tasks, branch)) for branch, call in waits.items() if tasks.has(branch))
+            return next(((call, timer) for call, timer in found if timer is not None), None)
+
         if not await self._state.inspector.is_reliable():
             return
+        if (foreign := await self._state.inspector.ask(find_foreign, None)) is not None:  # It was set after the call.
+            self._refuse(*foreign)
         current: dict[bytes, list[int]] = await self._state.inspector.ask(read, {})
         self.next_ms = min([at_ms for deadlines in current.values() for at_ms in deadlines], default=None)
         if changed := {wait: deadlines for wait, deadlines in current.items() if self._saved.get(wait) != deadlines}:

@@ -85,7 +85,9 @@ class UnitOfWork:
 
     async def roll_back(self, error: BaseException) -> None:
         """Undo what the function has left uncommitted. Fail the job if that could also undo the work of other code."""
-        if not self._state.is_open():  # No further step runs, and the cleanups see why the run has ended.
+        if not (
+            self._state.is_open() or self._state.is_cancelled
+        ):  # No further step runs, and the cleanups see why the run has ended.
             return
         for resource in _resources_of(self._state):
             if not await _needs_rollback(resource):

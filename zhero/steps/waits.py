@@ -1,6 +1,7 @@
 """The durable waits of one run, and the decision to suspend it or to let it wait in memory."""
 
 import asyncio
+import math
 import threading
 import time
 from collections.abc import Generator
@@ -47,14 +48,12 @@ class BranchWait(NamedTuple):
     Attributes:
         until_ms: None if the wait has no limit.
         call: The call with which the deadlines of the timeouts around the wait are saved.
-        obstacle: Why the wait itself prevents a suspension, or None.
     """
 
     until_ms: int | None
     text: str
     is_for_message: bool = False
     call: CallId | None = None
-    obstacle: str | None = None
     mail: AwaitedMail | None = None
 
     @property
@@ -94,6 +93,9 @@ class Waits:
         A run that cannot be suspended waits in memory. It has its worker slot again when this method returns or raises,
         unless it has a timer. That could expire in the queue for the slot, so the run needs it only for its next step.
         """
+        while self._state.is_cancelled and self._state.now_ms() < (wait.until_ms or math.inf):
+            self._state.require_open()  # A step that cleans up waits for its retry in this run, which is the last.
+            await sleep(SETTLE_S)
         await self._timeouts.enforce(wait.until_ms)
         try:
             with self._waiting(wait):
@@ -265,8 +267,7 @@ class Waits:
 
     async def _find_obstacle(self) -> str | None:
         """Return why the idle run cannot be suspended, or None if it can."""
-        own = next((wait.obstacle for _, wait in self._waits.copy().values() if wait.obstacle), None)
-        obstacle = own or await find_obstacle(self._state, self.branches())
+        obstacle = await find_obstacle(self._state, self.branches())
         has_unrecorded_expiry = await self._timeouts.has_unrecorded_expiry(self.branches())
         return obstacle or (_UNRECORDED if has_unrecorded_expiry else None)
 

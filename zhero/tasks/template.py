@@ -48,6 +48,10 @@ class HubBase(ABC):
         """Run a child of the current job, and return its result. Only a hub that runs jobs can do that."""
         raise NotImplementedError
 
+    async def _submit_once(self, prepared: Any) -> list[Any]:
+        """Enqueue jobs for the code of the current job, which does not repeat the call if it has a step record."""
+        raise NotImplementedError
+
     def _defer(self, prepared: Any) -> list[Any]:
         """Let jobs follow the commit of the calling thread's Django transaction, and return their handles.
 

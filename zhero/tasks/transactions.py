@@ -20,7 +20,8 @@ from ..diagnostics.private_names import has_private_names
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.django_connections import connections_in_atomic, may_have_transaction
 from ..runtime.execution.django_sessions import uses_django
-from .enqueue import Prepared, submit, submit_soon, submit_sync
+from ..runtime.execution.lost_context import calling_scope
+from .enqueue import Prepared, submit, submit_soon
 from .job import Job
 from .template import HubBase
 
@@ -28,15 +29,27 @@ _hidden = threading.local()
 
 
 async def submit_or_defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
-    return (uses_django() and await _defer_in_sync_caller(hub, prepared)) or await submit(hub, prepared)
+    return (uses_django() and await _defer_in_sync_caller(hub, prepared)) or await submit_once(hub, prepared)
 
 
 def submit_or_defer_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
-    return defer(hub, prepared) or submit_sync(hub, prepared)
+    if jobs := defer(hub, prepared):
+        return jobs
+    hub._channel.require_can_block()
+    return hub._channel.run_command(submit_once(hub, prepared))
 
 
 def submit_or_defer_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
-    return jobs[0] if (jobs := defer(hub, prepared)) else submit_soon(hub, prepared)
+    if jobs := defer(hub, prepared):
+        return jobs[0]
+    if (scope := calling_scope()) is not None and prepared.template.options.key is None:
+        scope.unrecorded = "`enqueue_soon`, which does not wait until it could be saved"
+    return submit_soon(hub, prepared)
+
+
+def submit_once(hub: HubBase, prepared: Prepared) -> Coroutine[Any, Any, list[Job[Any]]]:
+    """Call `submit` for the application. A job with a step record saves the call, so that a replay skips it."""
+    return submit(hub, prepared) if calling_scope() is None or not prepared.params else hub._submit_once(prepared)
 
 
 def blocking_enqueue[H: HasChannel[Channel], **P, R](

@@ -30,22 +30,28 @@ class Order(pydantic.BaseModel):
 def pay(order, note="", *rest, **extra): ...
 
 
-def digest(*args, function=pay, key=None, **kwargs):
-    return ArgumentHasher("pay", function, key).read(args, kwargs).digest.hex()
+def with_added_default(order, added=3): ...
+
+
+def digest(*args, function=pay, key=None, is_old=False, **kwargs):
+    return ArgumentHasher("pay", function, key).read(args, kwargs, is_old=is_old).digest.hex()
 
 
 def test_hash_never_changes_because_stored_records_depend_on_it():
     order = Order(day=date(2026, 1, 2), token="secret")
-    assert (
-        digest([Item(Colour.RED, frozenset("abc")), order, PurePosixPath("/a"), {2: 1.5}], note=b"x")
-        == "f1d3ec2ba9ea51dd"
-    )
+    values = [Item(Colour.RED, frozenset("abc")), order, PurePosixPath("/a"), {2: 1.5}]
+    assert digest(values, note=b"x", is_old=True) == "f1d3ec2ba9ea51dd"
+    assert digest(values, note=b"x") == "df22cb448c593d12"
 
 
 def test_equal_calls_have_one_hash():
-    assert digest(1) == digest(order=1.0) == digest(1, "") == digest(1, function=lambda order, added=3: None)
+    assert digest(1) == digest(order=1.0) == digest(1, "") == digest(1, function=with_added_default)
     assert digest({"a": 1, "b": {2, 3}}, x=1, y=2) == digest({"b": {3, 2}, "a": 1}, y=2, x=1)
-    assert digest(1) == digest(object(), 1, function=lambda self, order: None) == digest(1, object(), key=("order",))
+    assert (
+        digest(1)
+        == digest(object(), 1, function=lambda self, order: None, is_old=True)
+        == digest(1, object(), key=("order",))
+    )
 
 
 @pytest.mark.parametrize("define", [dataclass, pydantic.dataclasses.dataclass, None])
@@ -58,6 +64,7 @@ def test_model_can_gain_fields_with_defaults(define):
         note: str = ""
         tags: list = field(default_factory=list) if define else pydantic.Field(default_factory=list)
 
+    New.__name__ = Old.__name__
     old, new = (define(Old), define(New)) if define else (Old, New)
     assert digest(old(number=1)) == digest(new(number=1)) != digest(new(number=1, tags=["a"]))
 

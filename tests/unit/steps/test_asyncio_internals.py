@@ -28,7 +28,7 @@ def test_this_python_passes_the_check_which_leaves_nothing_behind(factory, debug
     with asyncio.Runner(loop_factory=factory, debug=debug) as runner:
         runner.run(asyncio_internals.check())
         loop = runner.get_loop()
-        assert (asyncio.all_tasks(loop), [*asyncio_internals.timers_of(loop)]) == (set(), [])
+        assert (asyncio.all_tasks(loop), [*asyncio_internals.timers_of(loop, lambda _: True)]) == (set(), [])
     gc.collect()
     assert "never retrieved" not in caplog.text
 
@@ -40,7 +40,7 @@ def test_this_python_passes_the_check_which_leaves_nothing_behind(factory, debug
         ("_WRAPPERS", (), "the coroutines of a task"),
         ("_GENERATOR_MANAGERS", (), "timeouts"),
         ("_without_gather", lambda future: [future], "what a task awaits"),
-        ("timers_of", lambda loop: [], "timers"),
+        ("timers_of", lambda *_: [], "timers"),
     ],
 )
 def test_check_notices_a_silent_change(name, replacement, fact, monkeypatch):

@@ -430,7 +430,7 @@ async def test_changed_arguments_fail_the_job_and_start_no_second_child():
     async with node_with(run) as node:
         job = await node.enqueue("job")
         await node.advance(DAY)
-        with pytest.raises(zhero.JobFailed, match="other arguments"):
+        with pytest.raises(zhero.JobFailed, match="The arguments differ"):
             await job.result(10)
     assert len(started) == 1
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextvars
-import itertools
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -12,7 +11,6 @@ import pytest
 
 import zhero
 from tests.support.steps import DAY, job_task, recording_step, run_job
-from tests.support.waiting import until
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -137,7 +135,7 @@ async def test_step_retries_wait_durably_and_use_no_retry_of_the_task():
 async def test_step_is_not_retried_after_an_error_outside_retry_on_or_a_signal(error):
     calls = []
 
-    @zhero.step(retries=3, retry_on=(OSError, zhero.Discard))
+    @zhero.step(retries=3, retry_on=(OSError, zhero.Discard), key=())
     async def pay():
         calls.append(1)
         raise error
@@ -225,7 +223,7 @@ async def test_error_is_saved_if_only_parallel_steps_follow_it():
 async def test_failing_run_lets_the_running_steps_of_other_branches_finish():
     calls, has_failed = [], asyncio.Event()
 
-    @zhero.step
+    @zhero.step(key=())
     async def slow():
         await has_failed.wait()
         await asyncio.sleep(0.05)
@@ -284,33 +282,6 @@ async def test_plain_steps_run_in_the_threads_of_a_coroutine_and_of_a_plain_func
         await in_thread.enqueue()
         assert [event.kind for event in await node.advance(DAY)] == ["succeeded"] * 2
     assert sorted(calls) == [*"abcd"]
-
-
-@pytest.mark.parametrize("is_async", [True, False])
-async def test_cancelled_job_runs_no_further_step(is_async):
-    calls = []
-    note = zhero.step(name="note")(calls.append)
-
-    def work():
-        try:
-            for number in itertools.count():
-                note(number)
-        finally:
-            note("cleanup")
-
-    async def work_async():
-        try:
-            await asyncio.to_thread(work)
-        finally:
-            await recording_step(calls, "other")("cleanup")
-
-    async with TestNode([zhero.task(name="job")(work_async if is_async else work)]) as node:
-        job = await node.enqueue("job")
-        await until(lambda: len(calls) > 3)
-        await job.cancel()
-        with pytest.raises(zhero.JobCancelled):
-            await job.result(timeout=10)
-    assert "cleanup" not in calls
 
 
 async def test_job_fails_with_a_warning_first_when_its_record_is_full(caplog):
@@ -380,7 +351,7 @@ async def test_misuse_inside_a_job_raises_an_error_that_says_what_to_do():
             zhero.step(name="plain")(calls.append)(1)
         with pytest.raises(zhero.TaskInvalid, match="type Lock cannot be saved"):
             await connect()
-        with pytest.raises(zhero.ParamsInvalid, match=r"text \(object\) cannot be hashed.*key=\(\)"):
+        with pytest.raises(zhero.ParamsInvalid, match=r"text \(object\) cannot be compared.*key=\(\)"):
             await note(object())
         with pytest.raises(zhero.TaskInvalid, match="cannot `save`"):
             await zhero.current().save(1)
@@ -445,7 +416,7 @@ async def test_result_is_replayed_exactly_or_fails_the_job():
 async def test_refusal_of_a_result_says_what_to_change(hint, value, advice, call_count):
     calls = []
 
-    @zhero.step
+    @zhero.step(key=())
     async def read() -> hint:
         calls.append(1)
         return value

@@ -98,7 +98,7 @@ async def test_message_cuts_short_neither_a_sleep_nor_the_delay_of_a_retry():
 async def test_branch_gets_its_message_while_another_branch_runs_a_step():
     stop = asyncio.Event()
 
-    @zhero.step
+    @zhero.step(key=())
     async def work():
         await stop.wait()
 

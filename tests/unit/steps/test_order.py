@@ -106,3 +106,19 @@ async def test_new_message_arrives_only_after_the_other_branches_have_replayed_t
         await abort.send(handle.id, True)
         await handle.result(timeout=10)
     assert calls == [0, 1, 2, "release"]
+
+
+async def test_outcomes_wait_for_a_branch_that_is_slower_than_in_the_first_run():
+    orders = []
+
+    async def job():
+        async def branch(number):
+            await asyncio.sleep(0.15 * (number if zhero.current().attempt == 1 else 1 - number))
+            await recording_step([])(number)
+            orders.append(number)
+
+        await asyncio.gather(branch(0), branch(1))
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert orders[:2] == orders[2:]

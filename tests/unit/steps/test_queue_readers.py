@@ -200,7 +200,7 @@ async def test_job_that_can_give_way_has_no_queue(then):
 async def test_plain_message_follows_a_job_that_gives_way():
     plain, may_go_on = zhero.Message("plain", int), asyncio.Event()
 
-    @zhero.step
+    @zhero.step(key=())
     async def work():
         await may_go_on.wait()
 

@@ -100,19 +100,16 @@ async def test_timeout_of_asyncio_ends_a_call_in_every_run(limit, kind):
         assert (await handle.result(timeout=10), calls) == ("fallback", ["primary"] * (kind == "step"))
 
 
-async def test_cancelled_wait_goes_on_if_a_deploy_has_removed_the_timeout(monkeypatch):
+async def test_cancelled_call_does_not_run_after_a_deploy_has_removed_its_timeout(monkeypatch):
     monkeypatch.setattr(run, "CANCELLATION_WAIT_S", 0)
 
     async def before():
         with pytest.raises(TimeoutError):
-            await with_timeout(zhero.sleep(2 * DAY))
+            await with_timeout(approval.receive())
         await zhero.sleep(DAY)
 
-    async def after():
-        await zhero.sleep(2 * DAY)
-        return zhero.current().attempt
-
-    assert await run_across_deploy(before, after) == 3
+    with pytest.raises(zhero.JobFailed, match="StepChanged: the code has reached the message approval"):
+        await run_across_deploy(before, approval.receive)
 
 
 async def test_steps_that_a_task_group_has_cancelled_do_not_run_after_the_compensation():

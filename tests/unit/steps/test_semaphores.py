@@ -7,7 +7,7 @@ import pytest
 
 import zhero
 from tests.support.steps import DAY, recording_step, run_job
-from zhero.steps import identities
+from zhero.steps import new_calls
 
 pytestmark = pytest.mark.anyio
 
@@ -39,13 +39,13 @@ async def test_changed_arguments_behind_a_semaphore_fail_the_job():
 
 
 async def test_mutex_is_not_released():
-    with pytest.raises(zhero.JobFailed, match=r"StepChanged: .* in another order"):
+    with pytest.raises(zhero.JobFailed, match=r"StepChanged: .* order of parallel branches"):
         await run_job(reversing_job(calls := [], 1))
     assert calls == [0]
 
 
 async def test_semaphore_is_released_without_waiting_for_other_work(monkeypatch):
-    monkeypatch.setattr(identities, "LATE_BRANCH_S", 3_600)
+    monkeypatch.setattr(new_calls, "LATE_BRANCH_S", 3_600)
     calls = []
 
     async def job():

@@ -1,13 +1,14 @@
 """Tests of `zhero.sleep`, and of what a suspension does to a job."""
 
 import asyncio
+import random
 import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import zhero
-from tests.support.steps import DAY, job_task, recording_step, run_job
+from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
 from zhero.runtime.driver import Driver
 from zhero.testing import TestNode, override_node
 
@@ -200,3 +201,60 @@ async def test_sleep_outside_a_job_is_refused():
         await zhero.sleep(DAY)
     with pytest.raises(zhero.NotRunning, match=r"await zhero.sleep"):
         zhero.sleep_sync(DAY)
+
+
+def program(text):
+    """Return a task in which each digit is a sleep of so many days, and each letter is a step."""
+
+    async def job():
+        for item in text.replace(" ", ""):
+            await (zhero.sleep(int(item) * DAY) if item.isdigit() else recording_step([], item)(""))
+
+    return job_task(job)
+
+
+@pytest.mark.parametrize(
+    ("before", "deployed_on", "after", "finished_on"),
+    [
+        pytest.param("a3" * 4, 7, "a2" * 4, 11, id="duration changed"),
+        pytest.param("3333", 7, "2222", 11, id="duration changed without steps"),
+    ],
+)
+async def test_sleep_keeps_its_end_when_a_deploy_changes_its_duration(before, deployed_on, after, finished_on):
+    async with TestNode([program(before)]) as node:
+        job = await node.enqueue("job")
+        await node.advance(deployed_on * DAY)
+        node.set_tasks([program(after)])
+        assert deployed_on + await finished_after_days(node) == finished_on
+        await job.result(timeout=10)
+
+
+@pytest.mark.parametrize("branch_count", [0, 3])
+async def test_sleep_with_jitter_is_slept_once(branch_count):
+    jitter, note = random.Random(1), recording_step([])
+
+    async def poll(name):
+        for number in range(4):
+            await zhero.sleep(60 * jitter.randint(50, 55))
+            await note((name, number))
+
+    async def job():
+        await (asyncio.gather(*map(poll, range(branch_count))) if branch_count else poll("main"))
+        context = zhero.current()
+        return [step.kind for step in (await context.node.job(context.job_id)).steps].count("sleep")
+
+    assert await run_job(job) == 4 * (branch_count or 1)
+
+
+async def test_parallel_sleeps_keep_their_ends_if_they_start_in_another_order():
+    calls = []
+
+    async def remind(days):
+        await zhero.sleep(days * DAY)
+        await recording_step(calls)(days)
+
+    async def job():
+        await asyncio.gather(*map(remind, (1, 5) if zhero.current().attempt == 1 else (5, 1)))
+
+    await run_job(job)
+    assert calls == [1, 5]

@@ -106,7 +106,7 @@ async def in_unknown_manager():
 
 
 async def with_own_timer():
-    timer = asyncio.get_running_loop().call_later(DAY, asyncio.current_task().cancel)
+    timer = asyncio.get_running_loop().call_later(DAY, print)
     try:
         await approval.receive()
     finally:
@@ -129,11 +129,6 @@ async def beside_a_future():
     await asyncio.gather(approval.receive(), asyncio.Future())
 
 
-async def in_timeout_that_spares_the_wait():
-    async with asyncio.TaskGroup() as group, asyncio.timeout(DAY):
-        await asyncio.wait([group.create_task(approval.receive())])
-
-
 @pytest.mark.parametrize(
     ("job", "obstacle"),
     [
@@ -142,7 +137,6 @@ async def in_timeout_that_spares_the_wait():
         (beside_an_event, "awaits something outside a step"),
         (beside_a_foreign_lock, "awaits something outside a step"),
         (beside_a_future, "beside_a_future awaits something outside a step"),
-        (in_timeout_that_spares_the_wait, "has a timeout that does not cancel the wait"),
     ],
 )
 async def test_job_waits_in_memory_and_shows_what_is_not_understood(job, obstacle):
@@ -157,8 +151,7 @@ async def test_job_waits_in_memory_and_shows_what_is_not_understood(job, obstacl
         await handle.cancel()
 
 
-@pytest.mark.parametrize("kind", ["wait", "call_later"])
-async def test_timer_that_is_due_during_the_inspection_is_not_lost(kind, monkeypatch):
+async def test_timer_that_is_due_during_the_inspection_is_not_lost(monkeypatch):
     find_obstacle, delays_s = waits.find_obstacle, [0.3]
 
     async def find_on_a_blocked_loop(*arguments):
@@ -167,10 +160,8 @@ async def test_timer_that_is_due_during_the_inspection_is_not_lost(kind, monkeyp
 
     async def job():
         task = asyncio.create_task(approval.receive())
-        if kind == "call_later":
-            asyncio.get_running_loop().call_later(0.3, task.cancel)
-        await asyncio.wait([task], timeout=0.3 if kind == "wait" else None)
-        task.cancel()
+        asyncio.get_running_loop().call_later(0.3, lambda: task.cancel())
+        await asyncio.wait([task])
         return zhero.current().attempt
 
     monkeypatch.setattr(waits, "find_obstacle", find_on_a_blocked_loop)

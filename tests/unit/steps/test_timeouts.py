@@ -3,10 +3,11 @@
 import asyncio
 from contextlib import suppress
 
+import anyio
 import pytest
 
 import zhero
-from tests.support.steps import DAY, run_job
+from tests.support.steps import DAY, recording_step, run_job
 
 pytestmark = pytest.mark.anyio
 
@@ -114,3 +115,28 @@ async def test_step_in_a_thread_is_refused_inside_a_timeout():
     with pytest.raises(zhero.JobFailed, match="TaskInvalid: the step note runs in a thread"):
         await run_job(job)
     assert calls == []
+
+
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+async def test_timeout_that_has_expired_between_steps_expires_there_in_every_run(library):
+    calls = []
+
+    async def poll(expire):
+        await recording_step(calls, "check")("check")
+        if zhero.current().attempt == 1:
+            expire()
+        await asyncio.sleep(0.1)
+        await recording_step(calls, "ship")("ship")
+
+    async def job():
+        with suppress(TimeoutError):
+            if library == "anyio":
+                with anyio.fail_after(60) as scope:
+                    await poll(lambda: setattr(scope, "deadline", 0))
+            else:
+                async with asyncio.timeout(60) as timeout:
+                    await poll(lambda: timeout.reschedule(0))
+        await zhero.sleep(DAY)
+
+    await run_job(job)
+    assert calls == ["check"]

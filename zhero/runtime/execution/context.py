@@ -43,6 +43,7 @@ from .batch_calls import CALLED_ITEMS, ITEM, JOBS, ItemInfo, refuse_in_batch
 from .failures import escape_surrogates
 from .output import RunOutput, StepTry
 from .results import Raised, decode_params, delay_to_ms
+from .step_scope import SCOPE
 
 PROGRESS_INTERVAL_S = 0.25
 """Minimum time between two progress updates that are sent for one running job."""
@@ -56,12 +57,14 @@ class StepSettings(NamedTuple):
         replays: Whether a job starts again after each step.
         clock_offset_ms: The node's time of day minus the real time.
         has_old_member: Whether a member runs zhero 0.5.0, so that a new record must have the version that it reads.
+        is_dry: Whether a run only checks its replay. It is suspended where it would make a new call or wait.
     """
 
     is_test: bool = False
     replays: bool = False
     clock_offset_ms: int = 0
     has_old_member: bool = False
+    is_dry: bool = False
 
 
 _DEFAULT_STEP_SETTINGS = StepSettings()
@@ -395,7 +398,7 @@ class Context:
         A job that runs in a thread cannot be interrupted, so it should check this regularly and raise an error: if it
         returns, it has succeeded. Coroutines are cancelled and jobs in child processes get `Interrupted`.
         """
-        return self._running.stop is not None
+        return self._running.stop is not None or ((scope := SCOPE.get(None)) is not None and scope.is_cancelled)
 
     def interrupt_with(self, convert: Callable[[Interrupted], BaseException]) -> None:
         """Choose the exception that this run gets in place of `Interrupted`. Call this in the task or its middleware.

@@ -9,11 +9,13 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from threading import get_ident
-from time import monotonic
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ...concurrency.blocking import run_without_loop
 from ...errors import Snooze
+
+EARLY_CALLS_MAX_COUNT = 20_000
+"""How many calls a job without a record remembers. No record has space for more."""
 
 Call = Callable[[dict[str, Any]], Any]
 ArgumentEncoder = Callable[[dict[str, Any]], tuple[bytes, str]]
@@ -35,7 +37,18 @@ class JobWaiting(Snooze):
     """The result of `pack_awaited`, by which the primary knows when to wake the job."""
 
 
+class EarlyCall(NamedTuple):
+    """A call of `enqueue` or `send` in a job that has no record yet. `error` is its saved form, or empty."""
+
+    request: Any
+    result: object
+    error: bytes
+
+
 class AttachedRun(Protocol):
+    def take_early_calls(self) -> None:
+        """Move the early calls of the scope to the entries that the run saves next."""
+
     @property
     def is_suspended(self) -> bool:
         """Whether the run is ending, so that a later run continues the job."""
@@ -58,18 +71,30 @@ class StepScope:
         awaitable: The function's coroutine while it is awaited, and otherwise None.
         encode_arguments: None if the task cannot raise `Continue`.
         run: None until the function uses a durable step.
-        started_at: The `time.monotonic` time of the call.
+        early_calls: The calls that the run must save if it gets a record.
+        unrecorded: Describes an effect that no record can show, and after which the job must not save a call.
+        is_cancelled: Whether a cleanup job has replayed its record and has raised the cancellation.
     """
 
-    __slots__ = ("awaitable", "dependencies", "encode_arguments", "main", "run", "started_at")
+    # Most jobs never change these, and an instance is created for every job.
+    awaitable: Awaitable[Any] | None = None
+    dependencies: tuple[tuple[object, object], ...] = ()
+    run: AttachedRun | None = None
+    unrecorded = ""
+    is_cancelled = False
 
     def __init__(self, encode_arguments: ArgumentEncoder | None = None) -> None:
         self.encode_arguments = encode_arguments
         self.main: asyncio.Task[Any] | int | None = get_ident()
-        self.awaitable: Awaitable[Any] | None = None
-        self.dependencies: tuple[tuple[object, object], ...] = ()
-        self.run: AttachedRun | None = None
-        self.started_at = monotonic()
+        self.early_calls: list[EarlyCall] = []
+
+    def add_early_call(self, call: EarlyCall) -> None:
+        if len(self.early_calls) < EARLY_CALLS_MAX_COUNT:
+            self.early_calls.append(call)
+        else:
+            self.unrecorded = f"more than {EARLY_CALLS_MAX_COUNT} calls of `enqueue` or `send`"
+        if self.run is not None:  # Another branch has made the first step meanwhile.
+            self.run.take_early_calls()
 
 
 SCOPE: ContextVar[StepScope] = ContextVar("zhero_step_scope")

@@ -152,7 +152,15 @@ class Stopper:
     def _apply_new_timeout(self, active: ActiveRun) -> None:
         with self._lock:
             new_timeout, active.new_timeout = active.new_timeout, None
-        if new_timeout is not None and _can_time_out(active):
+        if (
+            new_timeout is not None
+            and active.stop is Status.CANCELLED
+            and not (active.interrupted or _can_time_out(active))
+        ):
+            # The steps of a `finally` block need more time than it takes to unwind.
+            self._processes.postpone_kill(active, new_timeout[0] - time.monotonic())
+            self._set_deadline(active, new_timeout[0])
+        elif new_timeout is not None and _can_time_out(active):
             deadline, timeout_ms = new_timeout
             active.handler = replace(active.handler, timeout_ms=timeout_ms)
             self._set_deadline(active, deadline)

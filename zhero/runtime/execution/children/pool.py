@@ -81,6 +81,7 @@ class _ChildJob:
         self._grace_s = grace_s
         self._try_begin = try_begin
         self._deadline = math.inf
+        self._kill_timer: asyncio.TimerHandle | None = None
         self._timers: list[asyncio.TimerHandle] = []
 
     async def run_in(
@@ -127,7 +128,14 @@ class _ChildJob:
         elif self.reason is None and self.child.is_busy:
             self.reason = reason
             self.child.interrupt(reason)
-            self._timers.append(self._loop.call_later(self._grace_s, self.child.kill, _KILLED))
+            self._kill_timer = self._loop.call_later(self._grace_s, self.child.kill, _KILLED)
+            self._timers.append(self._kill_timer)
+
+    def postpone_kill(self, delay_s: float) -> None:
+        if self._kill_timer is not None and self.child is not None:
+            self._kill_timer.cancel()
+            self._kill_timer = self._loop.call_later(max(delay_s, self._grace_s), self.child.kill, _KILLED)
+            self._timers.append(self._kill_timer)
 
     def stop_by(self, deadline: float) -> None:
         """Interrupt the job early enough that its grace period ends by `deadline`, which may be infinite."""
@@ -301,6 +309,11 @@ class ProcessPool:
             "shutdown" if running.interrupted else "timeout" if running.stop is Status.TIMED_OUT else "cancel"
         )
         return True
+
+    def postpone_kill(self, running: RunningJob, delay_s: float) -> None:
+        """Give an interrupted job this much time from now, if it runs in a child process."""
+        if (job := self._jobs.get(running)) is not None:
+            job.postpone_kill(delay_s)
 
     def stop_within(self, drain_s: float, is_spared: Callable[[Header], bool] | None = None) -> None:
         """Interrupt each job that is not spared early enough that its grace period ends within `drain_s` seconds."""

@@ -1,13 +1,15 @@
 """Tests of the rule that saved work never repeats silently, and that unchanged code never breaks it."""
 
 import asyncio
+import itertools
 
 import anyio
 import pytest
 
 import zhero
 from tests.support.steps import DAY, recording_step, run_job
-from zhero.steps import identities
+from tests.support.waiting import until
+from zhero.steps import new_calls, order
 
 pytestmark = pytest.mark.anyio
 
@@ -33,7 +35,7 @@ async def beside_a_sleep(call):
 
 @pytest.mark.parametrize("combine", [in_gather, in_anyio_group, in_consecutive_tasks, beside_a_sleep])
 async def test_changed_arguments_in_parallel_branches_fail_the_job_before_any_effect(combine, monkeypatch):
-    monkeypatch.setattr(identities, "LATE_BRANCH_S", 3_600)
+    monkeypatch.setattr(new_calls, "LATE_BRANCH_S", 3_600)
     calls = []
     charge = recording_step(calls, "charge")
 
@@ -41,13 +43,13 @@ async def test_changed_arguments_in_parallel_branches_fail_the_job_before_any_ef
         await combine(lambda customer: charge((customer, zhero.current().attempt)))
         await zhero.sleep(DAY)
 
-    with pytest.raises(zhero.JobFailed, match=r"StepChanged: step charge .* `key=`"):
+    with pytest.raises(zhero.JobFailed, match=r"StepChanged: .* step charge.* `key=`"):
         await run_job(job)
     assert sorted(calls) == [(1, 1), (2, 1)]
 
 
 async def test_branch_that_never_stops_working_only_delays_the_failure(monkeypatch):
-    monkeypatch.setattr(identities, "LATE_BRANCH_S", 0.1)
+    monkeypatch.setattr(new_calls, "LATE_BRANCH_S", 0.1)
     calls = []
 
     async def job():
@@ -97,3 +99,68 @@ async def test_workers_that_share_a_queue_repeat_nothing():
 
     await run_job(job, replay=True)
     assert sorted(calls) == [*range(9)]
+
+
+@pytest.mark.parametrize("first_delay_s", [0, 0.1])
+@pytest.mark.parametrize("stops_by_event", [False, True])
+async def test_heartbeat_that_a_replay_stops_sooner_does_not_fail_the_job(first_delay_s, stops_by_event, monkeypatch):
+    monkeypatch.setattr(order, "LATE_TURN_S", 0)
+    calls = []
+    note = recording_step(calls)
+
+    @zhero.step(key=())
+    async def work():
+        await until(lambda: len(calls) > 2)
+
+    async def job():
+        async def heartbeat():
+            for number in itertools.count():
+                await asyncio.sleep(0 if stops_by_event and not number else 0.2 if number else first_delay_s * 5)
+                if stop.is_set():
+                    return
+                await note(number)
+
+        task, stop = asyncio.create_task(heartbeat()), asyncio.Event()
+        await work()
+        stop.set() if stops_by_event else task.cancel()
+        await asyncio.wait([task])
+        await zhero.sleep(DAY)
+        await note("end")
+
+    await run_job(job)
+    assert calls == [*range(len(calls) - 1), "end"]
+
+
+async def test_workers_that_take_other_items_in_a_replay_repeat_nothing():
+    calls = []
+    note = recording_step(calls)
+
+    async def job():
+        items = iter(range(6))
+
+        async def worker(is_slow):
+            for item in items:
+                await note(item)
+                await asyncio.sleep(0.1 * (is_slow == (zhero.current().attempt == 1)))
+
+        await asyncio.gather(worker(True), worker(False))
+        await zhero.sleep(DAY)
+        await note(6)
+
+    await run_job(job)
+    assert sorted(calls) == [*range(7)]
+
+
+async def test_wait_that_is_cancelled_right_after_a_saved_outcome_does_not_fail_the_job():
+    note = recording_step([])
+
+    async def job():
+        task = asyncio.create_task(zhero.sleep(9 * DAY))
+        await note("first")
+        task.cancel()
+        await note("second")
+        if zhero.current().attempt == 1:
+            raise OSError
+        await note("third")
+
+    await run_job(job, retries=1)

@@ -1,0 +1,167 @@
+"""Tests that a cancellation reaches the code of a job, whose `finally` blocks can then run steps."""
+
+import asyncio
+import time
+
+import pytest
+
+import zhero
+from tests.support.steps import DAY, job_task
+from tests.support.waiting import until
+from zhero.steps import state
+from zhero.testing import TestNode
+
+pytestmark = pytest.mark.anyio
+
+paid = zhero.Message("paid", bool)
+effects = []
+
+
+@zhero.step
+async def note(text):
+    effects.append(text)
+
+
+@zhero.step
+def note_sync(text, seconds=0):
+    effects.append(text)
+    time.sleep(seconds)
+
+
+@zhero.step
+async def work():
+    effects.append("working")
+    await asyncio.sleep(60)
+
+
+@zhero.task
+async def child() -> None:
+    await zhero.sleep(DAY)
+
+
+class Unknown:
+    def __enter__(self): ...
+    def __exit__(self, *error): ...
+
+
+async def in_memory():
+    with Unknown():
+        await paid.receive()
+
+
+async def in_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(paid.receive())
+        group.create_task(zhero.sleep(DAY))
+
+
+async def outside_steps():
+    effects.append("working")
+    await asyncio.sleep(60)
+
+
+async def cancel(task, *, is_running=False):
+    """Cancel a job once it waits or works, and return its effects without those that show that it works."""
+    effects.clear()
+    async with TestNode([task, child]) as node:
+        job = await node.enqueue(task)
+        await (until(lambda: "working" in effects) if is_running else node.advance())
+        assert await job.cancel()
+        with pytest.raises(zhero.JobCancelled):
+            await job.result(timeout=10)
+        await node.advance(9 * DAY)
+        return [it for it in effects if it != "working"], await node.failed_jobs()
+
+
+WAITS = [paid.receive, lambda: zhero.sleep(DAY), child.invoke, in_group, in_memory, work, outside_steps]
+
+
+@pytest.mark.parametrize("wait", WAITS)
+async def test_steps_of_finally_run_once_and_no_other_step_does(wait):
+    async def job():
+        await note("reserved")
+        try:
+            await wait()
+            await note("booked")
+        finally:
+            await note(f"released {zhero.current().cancelled}")
+            await asyncio.gather(note("a"), asyncio.to_thread(note_sync, "b"))
+
+    done, failed = await cancel(job_task(job), is_running=wait in (work, outside_steps))
+    assert (done[:2], sorted(done[2:]), failed) == (["reserved", "released True"], ["a", "b"], {})
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_plain_function_gets_the_cancellation_at_its_call(is_running):
+    @zhero.task
+    def job():
+        try:
+            note_sync("working", 0.5) if is_running else zhero.sleep_sync(DAY)
+        finally:
+            note_sync("released")
+
+    assert await cancel(job, is_running=is_running) == (["released"], {})
+
+
+async def test_each_branch_cleans_up():
+    async def book(seat):
+        try:
+            await zhero.sleep(seat * DAY)
+        finally:
+            await note(seat)
+            await note(-seat)
+
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            for seat in (1, 2, 3):
+                group.create_task(book(seat))
+
+    assert sorted((await cancel(job_task(job)))[0]) == [-3, -2, -1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("wait", [paid.receive, work])
+async def test_code_that_swallows_the_cancellation_or_waits_again_gets_it_again(wait):
+    async def job():
+        try:
+            await wait()
+        except asyncio.CancelledError:
+            with pytest.raises(asyncio.CancelledError):
+                await zhero.sleep(DAY)
+        await note("booked")
+
+    assert await cancel(job_task(job), is_running=wait is work) == ([], {})
+
+
+@pytest.mark.parametrize("wait", [paid.receive, work])
+async def test_step_that_cleans_up_has_its_retries_and_keeps_its_key(wait):
+    @zhero.step(retries=1, backoff=0.05)
+    async def release():
+        effects.append(zhero.current().step_key)
+        if len(set(effects)) == len(effects):
+            raise OSError
+
+    async def job():
+        try:
+            await wait()
+        finally:
+            await release()
+
+    (first, second), failed = await cancel(job_task(job), is_running=wait is work)
+    assert (first, failed) == (second, {})
+
+
+@pytest.mark.parametrize("wait", [paid.receive, outside_steps])
+async def test_cleanup_ends_in_a_bounded_time(wait, monkeypatch):
+    monkeypatch.setattr(state, "CLEANUP_MS", 200)
+
+    async def job():
+        try:
+            await wait()
+        finally:
+            try:
+                await work()
+            finally:
+                await note("too late")
+
+    done, failed = await cancel(job_task(job), is_running=wait is outside_steps)
+    assert (done, len(failed)) == ([], wait is not outside_steps)
