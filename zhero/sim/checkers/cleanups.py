@@ -5,6 +5,7 @@ The checker follows each log's entries. It accepts either outcome for a job that
 
 from collections import Counter
 
+from ...core.replication.log import ShardLog
 from ...core.rules.search import is_suspension
 from ...core.schema.cleanups import is_cleanup
 from ...core.schema.effects import Emit
@@ -41,7 +42,7 @@ class CleanupChecker:
         Raises:
             InvariantViolation: A cleanup job is missing, or has no cause.
         """
-        logs = {log.name: log for log in node.engine.status.shards} if step.entries else {}
+        logs: dict[str, ShardLog] = {log.name: log for log in node.engine.status.shards} if step.entries else {}
         added: dict[JobId, Put] = {}
         for name, entry in step.entries:
             log = logs.get(name)
