@@ -164,7 +164,7 @@ async def notify(order):
     print("notify %s\\n" % order, end="", flush=True)
 
 class Order(models.Model):
-    @zhero.step
+    @zhero.step(key="self.pk")
     def ship(self):
         print("ship %s\\n" % self.pk, end="", flush=True)
 

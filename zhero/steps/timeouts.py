@@ -111,9 +111,11 @@ class Timeouts:
             return find_foreign_timer(tasks, task), tasks.own_timeouts(task) if tasks.timers else {}
 
         # In the node's process, the alarm belongs to the application.
-        foreign, timeouts = "an alarm signal" if self._state.running.node is None and has_alarm() else None, {}
-        if foreign is None and not isinstance(task, int) and inspector.loop is running_loop():
-            foreign, timeouts = await inspector.ask(read, (None, {}))
+        if self._state.running.node is None and has_alarm():
+            self._refuse(call, "an alarm signal")
+        if isinstance(task, int) or inspector.loop is not running_loop():
+            return
+        foreign, timeouts = await inspector.ask(read, (None, dict[bytes, Timeout]()))
         if foreign is not None:
             self._refuse(call, foreign)
         self._watched.pop(task, None)

@@ -36,7 +36,8 @@ def lost_scope() -> StepScope | None:
 @functools.cache
 def watch_threads() -> None:
     """Mark the work that the code of a job passes to a `Thread` or a `ThreadPoolExecutor` from now on."""
-    start, submit = threading.Thread.start, ThreadPoolExecutor.submit
+    start = threading.Thread.start
+    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
 
     @functools.wraps(start)
     def start_marked(self: threading.Thread) -> None:

@@ -2,6 +2,7 @@ import asyncio
 
 from albums import publish, resize
 from carts import add_item, cart
+from documents import process
 from myapp import images, mail, payments
 from refunds import approve, refund
 from subscriptions import subscription
@@ -28,7 +29,7 @@ async def sleep_then_clean_up() -> None:
 
 async def main() -> None:
     payments.refund.return_value = "receipt 7"
-    async with TestNode([refund, sleep_then_clean_up, subscription, cart, publish, resize]) as node:
+    async with TestNode([refund, sleep_then_clean_up, subscription, cart, publish, resize, process]) as node:
         job = await refund.enqueue(7, "ann@example.com")
         await approve(job.id)
         await node.advance()
@@ -42,6 +43,14 @@ async def main() -> None:
         await sleep_then_clean_up.enqueue()
         await node.advance("2d")
         assert cleanups == ["block", "block", "step"]
+
+        job = await sleep_then_clean_up.enqueue()
+        await node.advance()
+        await job.cancel()
+        await node.advance()
+        assert cleanups[3:] == ["block", "block", "step"]
+
+        await (await process.enqueue(7)).result()
 
         images.resize.side_effect = str.upper
         job = await publish.enqueue(["a", "b"])
