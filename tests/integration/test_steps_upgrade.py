@@ -23,7 +23,7 @@ async def send(order):
     return record(f"{__name__} {order}")
 """
 ALARMS = """
-import contextlib, signal, zhero
+import contextlib, os, signal, threading, zhero
 
 answer = zhero.Message("answer", list)
 
@@ -34,7 +34,7 @@ def give_up(*_):
 def impatient():
     signal.signal(signal.SIGALRM, give_up)
     with contextlib.suppress(TimeoutError):
-        signal.alarm(2)
+        (timer := threading.Timer(2, os.kill, [os.getpid(), signal.SIGALRM])).start()
         return answer.receive_sync()
     return answer.receive_sync(key=0)
 """

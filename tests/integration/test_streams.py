@@ -197,7 +197,7 @@ async def test_replay_emits_the_saved_parts_without_running_the_step():
 async def test_failed_try_of_a_step_is_withdrawn_and_parallel_parts_stay():
     gate, has_failed, tries = asyncio.Event(), asyncio.Event(), []
 
-    @zhero.step(retries=1, backoff=0.001)
+    @zhero.step(retries=1, backoff=0.001, key=())
     async def flaky():
         tries.append(None)
         zhero.emit(f"try {len(tries)}")
@@ -206,7 +206,7 @@ async def test_failed_try_of_a_step_is_withdrawn_and_parallel_parts_stay():
             raise OSError
         has_failed.set()
 
-    @zhero.step
+    @zhero.step(key=())
     async def beside():
         await until(lambda: tries)
         zhero.emit("beside")
@@ -457,7 +457,7 @@ async def test_export_and_import_keep_the_output_of_suspended_jobs_and_of_workfl
         await until(lambda: suspended_count(node, 2))
         first, second = [step.id for step in (await node.workflow(root.id)).steps]
         await node.export_jobs(tmp_path / "jobs.jsonl")
-    assert json.loads((tmp_path / "jobs.jsonl").read_text().splitlines()[0])["version"] == 3
+    assert json.loads((tmp_path / "jobs.jsonl").read_text().splitlines()[0])["version"] == 4
     async with zhero.Node([talk, speak, after_message]) as node:
         await node.import_jobs(tmp_path / "jobs.jsonl")
         await (page := Page(node.stream("talk"))).shows(*"abcd")

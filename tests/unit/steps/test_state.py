@@ -165,3 +165,49 @@ async def test_cleanup_ends_in_a_bounded_time(wait, monkeypatch):
 
     done, failed = await cancel(job_task(job), is_running=wait is outside_steps)
     assert (done, len(failed)) == ([], wait is not outside_steps)
+
+
+async def test_code_that_the_cancellation_has_interrupted_does_not_run_again():
+    async def job():
+        await zhero.sleep(0.01)
+        try:
+            effects.append("sending")
+            await outside_steps()
+        finally:
+            await note("released")
+
+    effects.clear()
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await until(lambda: "working" in effects)
+        await handle.cancel()
+        await node.advance(DAY)
+    assert effects == ["sending", "working", "released"]
+
+
+async def test_job_that_is_moving_to_another_node_cleans_up(monkeypatch):
+    @zhero.step
+    async def stop_node():
+        await zhero.current().node.pause("job")
+
+    async def save(self, *entries):
+        await original(self, *entries)
+        self.running.must_yield = self.entry_count > 0 and not zhero.current().cancelled
+
+    async def job():
+        await stop_node()
+        try:
+            await note("booked")
+        finally:
+            await note("released")
+
+    original = state.RunState.save
+    monkeypatch.setattr(state.RunState, "save", save)
+    effects.clear()
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance(1)
+        await handle.cancel()
+        await node.resume("job")
+        await node.advance(1)
+    assert effects == ["released"]
