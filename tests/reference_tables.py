@@ -70,7 +70,7 @@ PUBLIC_MODULES = (
 )
 # A public name belongs to the first section that lists a prefix of the module in which the name is defined.
 API_SECTIONS = {
-    "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing"),
+    "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing", "replay_check"),
     "Tasks and jobs": ("tasks", "runtime", "steps", "units"),
     "Exceptions": ("errors",),
     "Events": ("views.events",),

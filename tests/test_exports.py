@@ -36,6 +36,7 @@ PUBLIC = [
     "ResultExpired",
     "StepChanged",
     "StepFailed",
+    "patched",
     "sleep",
     "sleep_sync",
     "step",
@@ -142,7 +143,7 @@ PUBLIC = [
 
 def test_package_exports_exactly_the_expected_public_names() -> None:
     assert sorted(zhero.__all__) == sorted(PUBLIC)
-    assert testing.__all__ == ["TestNode", "override_node"]
+    assert testing.__all__ == ["ReplayFailure", "TestNode", "check_replay", "override_node"]
 
 
 def test_every_public_name_exists() -> None:

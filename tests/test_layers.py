@@ -72,7 +72,7 @@ runtime.node_channel producer.session
 producer.producer
 producer.standby hosting.storage
 admin client node hosting.child_process hosting.keywords
-outbox producer.default hosting.console_log hosting.watchdog
+outbox replay_check producer.default hosting.console_log hosting.watchdog
 testing hosting.serving hosting.startup hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy

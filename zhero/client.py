@@ -13,6 +13,7 @@ from .concurrency.greenlets import refuse_greenlets
 from .errors import ConfigError, Signal
 from .hub import Hub
 from .runtime.client_channel import ClientChannel
+from .runtime.execution.context import refuse_in_dry_run
 from .settings import resolve as settings
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .units import DURATION_TEXT, Duration, parse_duration
@@ -82,6 +83,7 @@ class Client(Hub):
 
     @property
     def _channel(self) -> ClientChannel:
+        refuse_in_dry_run()
         return self._own_channel
 
     def _runs_on(self, loop: object) -> bool:

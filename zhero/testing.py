@@ -32,10 +32,13 @@ from .core.schema.ids import display_id
 from .core.schema.requests import Answer, Call, Enqueue, ReadMail, SaveCheckpoint
 from .core.schema.stored_as_jobs import MESSAGE_TASK
 from .core.schema.timestamps import deadline_after
-from .core.schema.values import TaskSpec
-from .errors import ConfigError, TaskNotFound
+from .core.schema.values import Run, TaskSpec
+from .errors import ConfigError, ParamsInvalid, TaskNotFound
+from .exports.contents import no_progress
+from .exports.file_format import read_export
 from .history.arguments import STATUSES
 from .node import Node, substitutes
+from .replay_check import ReplayCheck, ReplayFailure, next_runs
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
@@ -56,7 +59,7 @@ from .views.events import Event, JobEvent
 from .views.models import JobView
 from .views.outboxes import TASK_PREFIX
 
-__all__ = ["TestNode", "override_node"]
+__all__ = ["ReplayFailure", "TestNode", "check_replay", "override_node"]
 
 FINAL_EVENT_KINDS = frozenset(STATUSES)
 # A job whose wait has just ended resumes only in the next iteration. One iteration without work thus proves nothing.
@@ -559,6 +562,78 @@ def redirect_nodes_to(test_node: TestNode) -> Generator[None]:
     finally:
         test_nodes.remove(test_node)
         substitutes.remove(substitute)
+
+
+def check_replay(
+    export: str | Path,
+    tasks: Node | str | Path | ModuleType | Task | Iterable[Any] | None = None,
+    *,
+    middleware: Iterable[MiddlewareLike] = (),
+    timeout: Duration = 30,
+) -> list[ReplayFailure]:
+    """Return the unfinished jobs of an export that the current code would fail, without running a step.
+
+    Each job with durable steps replays its record, so its code outside steps runs. Of any other job, only the task and
+    the arguments are checked. The call blocks, also in an async test. `docs/reference/testing.md` has the rules.
+
+    Example:
+        ```python
+        def test_waiting_jobs_survive_the_deploy():
+            assert not check_replay("jobs.jsonl", "tasks")
+        ```
+
+    Args:
+        export: A file from `zhero export`.
+        tasks: The tasks, as for `Node`, or a node whose tasks and middleware are used. By default, those of the
+            setting `tasks` and of the Django backend.
+        middleware: Middleware for runs, as for `Node`.
+        timeout: How long the replay of one job may take.
+
+    Raises:
+        ExportInvalid: The file is damaged.
+        OSError: The file cannot be read.
+    """
+    runs = next_runs(read_export(Path(export), no_progress))
+    return check_runs(runs, tasks, middleware, timeout, with_django=tasks is None)
+
+
+def check_runs(
+    runs: list[Run], tasks: Any, middleware: Iterable[MiddlewareLike], timeout: Duration, *, with_django: bool
+) -> list[ReplayFailure]:
+    """Implements `check_replay` and the command `zhero check-replay`."""
+    if (limit_s := timeout_s(timeout) or 0) <= 0:
+        raise ParamsInvalid(f"timeout={timeout!r} leaves no time for a replay: pass a positive duration")
+    node = _DryNode(tasks, middleware, with_django=with_django)
+
+    with redirect_nodes_to(node):
+        return node.check(runs, limit_s)
+
+
+class _DryNode(TestNode):
+    """The node of the jobs that `check_replay` replays. It has no workers, so the jobs that they enqueue never run."""
+
+    def __init__(self, tasks: Any, middleware: Iterable[MiddlewareLike], *, with_django: bool) -> None:
+        super().__init__(() if isinstance(tasks, Node) else tasks, workers=0, middleware=middleware)
+        if isinstance(tasks, Node):
+            self._adopt(tasks)
+            self._actions = tasks._actions
+        if with_django:
+            self._adopt_django_project()
+
+    def check(self, runs: list[Run], limit_s: float) -> list[ReplayFailure]:
+        """Start the node in a thread of its own, check the runs there, and stop the node."""
+
+        async def check_on_loop() -> list[ReplayFailure]:
+            return await ReplayCheck(self, limit_s).failures(runs)
+
+        Node.start(self)  # `TestNode.start` would share the caller's database connections.
+        try:
+            return asyncio.run_coroutine_threadsafe(check_on_loop(), self._running().loop).result()
+        finally:
+            self.stop(0)
+
+    def _step_settings(self) -> StepSettings:
+        return StepSettings(is_test=True, is_dry=True)
 
 
 def _without_waits(spec: TaskSpec) -> TaskSpec:

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Any, assert_type
 
 import zhero
+from zhero.testing import ReplayFailure, check_replay
 
 approval = zhero.Message("approval", bool)
 choice = zhero.Message("choice", int | None)
@@ -57,3 +58,9 @@ async def parent() -> None:
     assert_type(Count().invoke_sync("a"), int)
     assert_type(await zhero.Message("chat", str, queued=True).receive(), str)
     await resize.invoke(1)  # type: ignore[arg-type]  # pyright: ignore
+
+
+def changes(node: zhero.Node) -> None:
+    assert_type(zhero.patched("reserve-first"), bool)
+    assert_type(check_replay("jobs.jsonl", [resize], timeout="1m"), list[ReplayFailure])
+    assert_type(check_replay("jobs.jsonl", node)[0].error, str)

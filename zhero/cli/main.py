@@ -93,6 +93,10 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
         return True
     if args.command == "doctor":
         return doctor(args)
+    if args.command == "check-replay":
+        from .check_replay import check_replay  # Imported late: no other command needs a test node.
+
+        return check_replay(args)
     if args.command in ("export", "import") or getattr(args, "data_dir", None) or getattr(args, "salvage", False):
         from .exports import run_export_command  # Imported late: most commands need no database.
 

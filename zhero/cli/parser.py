@@ -326,6 +326,13 @@ def _add_backups(add: _AddCommand) -> None:
     restore.add_argument("file", metavar="FILE", help="file from `zhero export`; - for standard input")
     restore.add_argument("--paused", action="store_true", help="pause the imported tasks, so that no job starts")
     _add_connection_options(restore)
+    help_text = "list the unfinished jobs of an export that the current code would fail"
+    check = add("check-replay", help_text, "zhero check-replay jobs.jsonl app.main:node")
+    check.add_argument("file", metavar="FILE", help="file from `zhero export`; - for standard input")
+    help_text = "folder or file of tasks, or MODULE:NODE; default: as for `zhero run`, and the Django project"
+    check.add_argument("tasks", nargs="?", metavar="TASKS", help=help_text)
+    help_text = "time limit for the replay of one job; default: 30s"
+    check.add_argument("--timeout", type=_parse_duration, default=30, metavar="DURATION", help=help_text)
 
 
 def _add_setup_tools(add: _AddCommand) -> None:

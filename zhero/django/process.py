@@ -16,6 +16,7 @@ from ..errors import TaskInvalid
 from ..hub import Hub
 from ..node import Node, declare_server
 from ..producer.default import producer_of
+from ..runtime.execution.context import is_dry_run
 from ..runtime.execution.forks import is_child_of_job
 from ..settings.process_kind import django_command, fixture_hint, is_reloader, is_test, is_test_runner
 from ..tasks.running_nodes import application_nodes, on_node_created, test_nodes
@@ -185,6 +186,8 @@ class Process:
         """Return the node of this process, and start it if necessary. In a short-lived process, return a producer."""
         if (parent := parent_node()) is not None:
             return cast("Hub", parent)
+        if is_dry_run():  # Unlike the producer, the node is redirected to that of the check.
+            return self.node()
         with self._locked():
             if self._hub is None and is_client():
                 self._hub = self._producer

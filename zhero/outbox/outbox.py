@@ -13,7 +13,7 @@ from ..core.schema.requests import Enqueue, GetStatus
 from ..diagnostics.logger import LOG
 from ..node import update_outbox_tasks
 from ..queries.outboxed_jobs import local_outboxes
-from ..runtime.execution.context import current
+from ..runtime.execution.context import current, is_dry_run
 from ..runtime.inbox.relay import BATCH_COUNT
 from ..steps.sending import Sending
 from ..tasks.decorator import task
@@ -33,7 +33,7 @@ SWEEP_MAX_S = 10.0
 
 def bypasses_outbox(hub: HubBase) -> bool:
     """Return whether the job belongs to a test node. A test often never commits, and its clock is not the table's."""
-    return bool(test_nodes) or hub._is_test_node
+    return bool(test_nodes) or hub._is_test_node or is_dry_run()
 
 
 class TableOutbox:

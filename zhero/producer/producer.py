@@ -20,6 +20,7 @@ from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue,
 from ..errors import NotReached, TaskNotFound
 from ..hub import Hub
 from ..runtime.client_channel import NotSent
+from ..runtime.execution.context import refuse_in_dry_run
 from ..runtime.inbox.files import InboxEntry
 from ..settings.process_kind import fixture_hint
 from ..settings.resolve import Settings
@@ -63,6 +64,7 @@ class Producer(Hub):
 
     @property
     def _channel(self) -> ProducerChannel:
+        refuse_in_dry_run()
         return self._own_channel
 
     def _find_task(self, name: str) -> Task | None:

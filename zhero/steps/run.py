@@ -241,6 +241,12 @@ class Run:
         if self._is_cleanup and not self.state.is_cancelled:
             await self._raise_cancellation()
         if call.saved and self.state.settings.is_dry:
+            # An old record may lack the end of a sleep, and then only its later calls show that the job has gone on.
+            is_over = call.id.kind is CallKind.SLEEP and call.saved[0].until_ms <= self.state.now_ms()
+            if is_over and self.state.has_old_record:
+                await self._new_calls.await_stall()
+                if self._new_calls.first_missing() is not None:
+                    return
             await self._new_calls.require_replayed(call.id)
         with self.state.busy():
             await self.timeouts.watch(call.id)

@@ -607,6 +607,17 @@ def current_or_none() -> Context | None:
     )
 
 
+def is_dry_run() -> bool:
+    """Return whether the calling code belongs to a job that `check_replay` replays, also in a child process."""
+    return (running := RUNNING.get(None)) is not None and running.step_settings().is_dry
+
+
+def refuse_in_dry_run() -> None:
+    """Keep a job that `check_replay` replays from reaching a cluster or an inbox."""
+    if is_dry_run():
+        raise NotRunning("the check of a replay does not connect to a cluster: move the call into a step")
+
+
 def current() -> Context:
     """Return the `Context` of the job that the calling code runs in.
 
