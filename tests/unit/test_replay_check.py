@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 
@@ -312,6 +313,13 @@ async def test_bad_input_is_refused(file):
     assert main(["check-replay", str(file)]) == 1
 
 
+def run_command(folder, *arguments):
+    command = [sys.executable, "-m", "zhero", "check-replay", "jobs.jsonl", *arguments]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+    assert not done.stderr
+    return done.returncode, done.stdout.splitlines()
+
+
 APPLICATION = """
 import zhero
 
@@ -332,12 +340,7 @@ node = zhero.Node([job])
 @pytest.mark.release
 @pytest.mark.parametrize("version", ["current", *by_tier("0.4.0", "0.5.0")])
 def test_command_checks_the_export_of_a_release_in_child_processes(tmp_path, version):
-    def check(*arguments):
-        command = [sys.executable, "-B", "-m", "zhero", "check-replay", "jobs.jsonl", *arguments]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
-        assert not done.stderr
-        return done.returncode, done.stdout.splitlines()
-
+    check = partial(run_command, tmp_path)
     (tmp_path / "shop.py").write_text(APPLICATION)
     with Deployment(tmp_path, "import zhero\nfrom shop import node as hub\n") as deployment:
         node = deployment.start(version, "old")
@@ -386,3 +389,35 @@ async def test_removed_periodic_task_is_not_listed_before_its_run_has_started(fi
         await node.advance("61m")
         await node.export_jobs(file)
     assert not check_replay(file, [])
+
+
+OUTBOX_APPLICATION = """
+import sqlalchemy as sa, zhero, zhero.sqlalchemy
+from sqlalchemy.orm import Session
+
+engine, metadata = sa.create_engine("sqlite:///shop.db"), sa.MetaData()
+outbox = zhero.sqlalchemy.Outbox(engine, metadata)
+metadata.create_all(engine)
+with engine.begin() as connection:
+    trigger = "BEFORE INSERT ON zhero_outbox BEGIN SELECT RAISE(ABORT, 'a row was written'); END"
+    connection.execute(sa.text(f"CREATE TRIGGER IF NOT EXISTS refuse {trigger}"))
+
+@zhero.task
+def other():
+    open("effects", "w").close()
+
+@zhero.task(name="job", executor="process")
+def job():
+    with Session(engine) as session, session.begin():
+        outbox.enqueue(session, other)
+    zhero.sleep_sync(86400)
+"""
+
+
+@pytest.mark.release
+async def test_child_process_writes_to_no_outbox(file):
+    await export(file, waiting())
+    edit_records(file, as_old_record)
+    (file.parent / "shop.py").write_text(OUTBOX_APPLICATION)
+    assert run_command(file.parent, "shop.py") == (0, ["checked 1 job: none would fail"])
+    assert not (file.parent / "effects").exists()
