@@ -115,7 +115,8 @@ class Timeouts:
             self._refuse(call, "an alarm signal")
         if isinstance(task, int) or inspector.loop is not running_loop():
             return
-        foreign, timeouts = await inspector.ask(read, (None, dict[bytes, Timeout]()))
+        unknown: tuple[str | None, dict[bytes, Timeout]] = None, {}
+        foreign, timeouts = await inspector.ask(read, unknown)
         if foreign is not None:
             self._refuse(call, foreign)
         self._watched.pop(task, None)
