@@ -21,7 +21,7 @@ a closure do not identify a call, `enqueue` and `send` are not saved, and step k
 """
 
 from binascii import crc32
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from hashlib import blake2b
 from typing import NamedTuple
@@ -148,8 +148,6 @@ _FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
 _REWIND = CallId(CallKind.SLEEP, "(rewind)", b"", b"*", 0)
 REWIND = RecordEntry(_REWIND, EntryOutcome.WAITING)
 """The entry that marks where a retry from a step has removed calls."""
-MOVE = RecordEntry(CallId(CallKind.SLEEP, "(move)", b"", b"*", 0), EntryOutcome.WAITING)
-"""The entry that marks where a run has ended just before a call, because its node was stopping."""
 _ENVELOPE = CallId(CallKind.SLEEP, "(envelope)", b"", b"", 0)
 DEADLINES_RESET = RecordEntry(_DEADLINES, EntryOutcome.CANCELLED)
 """An entry that withdraws all earlier deadlines."""
@@ -195,13 +193,6 @@ def patch_entry(name: str) -> RecordEntry:
 def read_patches(entries: Iterable[RecordEntry]) -> list[str]:
     """Return the name of each `patch_entry`."""
     return [entry.data.decode() for entry in entries if entry.call == _PATCH]
-
-
-def ends_at_a_call(entries: Sequence[RecordEntry]) -> bool:
-    """Return whether the last run has stopped in a call or just before one, and so a replay reaches that call too."""
-    latest = {entry.call: entry for entry in entries if entry.is_call}
-    last = next((entry for entry in reversed(entries) if entry.is_call or entry == MOVE), None)
-    return last == MOVE or any(entry.outcome is EntryOutcome.WAITING for entry in latest.values())
 
 
 def failure_entry(call: CallId, error: tuple[str, str], duration_ms: int, ended_at_ms: int) -> RecordEntry:

@@ -14,7 +14,6 @@ from ..codec.step_record import (
     EntryOutcome,
     RecordEntry,
     digest_of_call,
-    ends_at_a_call,
     is_step_record,
     patch_entry,
     read_entries,
@@ -141,7 +140,6 @@ class Run:
         self._patches = dict.fromkeys(read_patches(entries), True)
         self._is_cleanup = is_cleanup(running.run.header)
         self._is_cancelling = False
-        self._has_nothing_to_clean = self._is_cleanup and running.run.tries == 1 and not ends_at_a_call(entries)
         self._settled_claim_count = 0
         self._receiving: dict[CallId, Call] = {}
         watch_threads()
@@ -306,8 +304,6 @@ class Run:
     async def _identify(self, request: Request, *, is_transactional: bool) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self.state.require_open()  # A saved step in a `finally` block must not hide the suspension.
-        if self._has_nothing_to_clean:  # A replay would go on into code that the cancellation has interrupted.
-            self.state.end(Skip("the cancelled job has got past its wait"))
         if is_transactional and (is_in_transaction() or await self._is_in_outer_transaction()):
             raise TaskInvalid(
                 f"{describe(request)} is inside a database transaction, whose rollback would undo work that counts as "

@@ -26,7 +26,7 @@ from ..codec.step_record import (
 )
 from ..concurrency.blocking import result_of, running_loop, sleep
 from ..core.schema.values import Status
-from ..errors import Discard, RecordFull, Skip, Snooze
+from ..errors import Discard, RecordFull, Snooze
 from ..runtime.execution.context import ON_SAVE, ON_TIMEOUT, RunningJob
 from ..runtime.execution.step_scope import StepScope
 from .branches import SETTLE_S, current_branch, settle
@@ -78,7 +78,7 @@ class RunState:
         self._timed_out: list[RecordEntry] = []
         self._writer = RecordWriter(running, ON_SAVE.get())
         self._lock = threading.Lock()
-        self._outcome: Discard | Skip | Snooze | None = None
+        self._outcome: Discard | Snooze | None = None
         self._started_at = time.monotonic()
         self._cleanup_until: float | None = None
 
@@ -122,7 +122,7 @@ class RunState:
             finally:
                 self.entry_count += len(entries)
         if error:  # The next run starts from the record that the cluster has.
-            self.end(JobSleeping(f"its steps could not be saved: {error}", run_in=RESUME_MS / 1000))
+            self.suspend(JobSleeping(f"its steps could not be saved: {error}", run_in=RESUME_MS / 1000))
 
     async def save_if_space(self, entry: RecordEntry) -> None:
         """Append an entry that no run needs, unless it would take the space of later steps."""
@@ -204,10 +204,9 @@ class RunState:
         self._outcome = error
         raise error
 
-    def end(self, signal: Snooze | Skip) -> NoReturn:
-        """Suspend or skip the job. Its code is unwound, and runs no further step."""
+    def suspend(self, snooze: Snooze) -> NoReturn:
         self.require_open()
-        self._outcome = signal
+        self._outcome = snooze
         self._cancel_main()
         self._unwind()
 

@@ -8,7 +8,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import NamedTuple, NoReturn
 
-from ..codec.step_record import MOVE, CallId
+from ..codec.step_record import CallId
 from ..concurrency.bell import Bell
 from ..concurrency.blocking import sleep
 from ..core.limits import DURATION_MAX_MS
@@ -78,7 +78,7 @@ class Waits:
         self._timeouts = timeouts
         self._waits: dict[object, tuple[object, BranchWait]] = {}  # each with its branch
         self._changed_at = 0.0  # when a wait has last begun or ended
-        self._has_got_mail = self._is_move_saved = False
+        self._has_got_mail = False
         self._lock = threading.Lock()
         self._active: Bell | None = None  # see `_wait_in_line`
         self._passive: dict[Bell, object] = {}  # each with its branch
@@ -176,11 +176,7 @@ class Waits:
             while True:
                 activity = self._state.activity
                 if await self._settles() and await self._saves_nothing(activity):
-                    if text != MOVING or self._is_move_saved or self._state.has_old_record:
-                        self._suspend()
-                    self._is_move_saved = True
-                    await self._state.save(MOVE)
-                    continue
+                    self._suspend()
                 await sleep(SETTLE_S)
                 self._state.require_open()
 
@@ -253,12 +249,12 @@ class Waits:
         delay_ms = DURATION_MAX_MS if wait.until_ms is None else wait.until_ms - self._state.now_ms()
         delay_s = min(max(0, delay_ms), DURATION_MAX_MS) / 1000
         if not wait.is_for_message:
-            self._state.end(JobSleeping(wait.text, run_in=delay_s))
+            self._state.suspend(JobSleeping(wait.text, run_in=delay_s))
         awaited = [item.mail for _, item in self._waits.copy().values() if item.mail is not None]
         # A branch that has yet to look at its letter must get another run.
         snooze = JobWaiting(wait.text, run_in=0 if any(mail.bell.is_rung for mail in awaited) else delay_s)
         snooze.awaited = pack_awaited({mail.address: mail.digest for mail in awaited})
-        self._state.end(snooze)
+        self._state.suspend(snooze)
 
     def _combined_wait(self) -> BranchWait:
         """Return the wait of the whole run, which ends with the first wait of a branch or its first timeout."""
