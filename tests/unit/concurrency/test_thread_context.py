@@ -9,7 +9,6 @@ from zhero.testing import TestNode
 
 pool = concurrent.futures.ThreadPoolExecutor(1)
 
-@zhero.step
 def has_job():
     try:
         return bool(zhero.current())
@@ -20,9 +19,15 @@ def has_job():
 async def job():
     return [await asyncio.wrap_future(pool.submit(has_job)), await asyncio.to_thread(has_job)]
 
+@zhero.task
+async def with_step():
+    await asyncio.wrap_future(pool.submit(zhero.step(has_job)))
+
 async def main():
-    async with TestNode([job]):
+    async with TestNode([job, with_step]):
         print([await (await job.enqueue()).result() for _ in range(2)])
+        (error,) = await asyncio.gather((await with_step.enqueue()).result(), return_exceptions=True)
+        assert error.kind == "TaskInvalid"
 
 asyncio.run(main())
 """

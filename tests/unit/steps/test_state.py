@@ -211,3 +211,14 @@ async def test_job_that_is_moving_to_another_node_cleans_up(monkeypatch):
         await node.resume("job")
         await node.advance(1)
     assert effects == ["released"]
+
+
+async def test_cleanup_has_the_id_of_the_job_and_a_later_token():
+    async def job():
+        try:
+            await paid.receive()
+        finally:
+            effects.append((zhero.current().job_id, zhero.current().token))
+
+    (first, second), _ = await cancel(job_task(job))
+    assert (first[0], first[1] < second[1]) == (second[0], True)

@@ -17,17 +17,19 @@ class CancelledJob(NamedTuple):
 
     Attributes:
         number: The number of the scheduled run, or 0.
+        attempt: How often the job has started. The fencing tokens of the cleanup job follow those of these runs.
         job_id: The id that users see.
     """
 
     idempotency_key: bytes
     number: int
+    attempt: int
     job_id: str
 
     @property
     def text(self) -> str:
         """The value of `CLEANUP_HEADER`."""
-        return f"{self.idempotency_key.hex()} {self.number} {self.job_id}"
+        return f"{self.idempotency_key.hex()} {self.number} {self.attempt} {self.job_id}"
 
 
 def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
@@ -35,8 +37,8 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
     for name, value in carried:
         if name == CLEANUP_HEADER:
             try:
-                key, number, job_id = value.split(" ", 2)
-                return CancelledJob(bytes.fromhex(key), int(number), job_id)
+                key, number, attempt, job_id = value.split(" ", 3)
+                return CancelledJob(bytes.fromhex(key), int(number), int(attempt), job_id)
             except ValueError:
                 return None
     return None

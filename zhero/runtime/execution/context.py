@@ -595,7 +595,7 @@ def current_or_none() -> Context | None:
     return Context(
         display_id(run.job, run.header.key) if cancelled is None else cancelled.job_id,
         run.header.task,
-        run.attempt,
+        run.attempt if cancelled is None else cancelled.attempt + run.attempt,
         run.tries,
         run.epoch,
         run.number if cancelled is None else cancelled.number,
