@@ -181,8 +181,8 @@ class Workload:
         self._long_delayed: list[JobId] = []
         self._delayed: deque[JobId] = deque(maxlen=8)  # recent jobs that were seen to have a delay
         self._long_paused: list[str] = []
-        self._next_run: JobId | None = None  # the next run of a periodic task, which the next call cancels
-        # Only the model checks such a cancellation, and few seeds use it. Random cancellations rarely come in time.
+        self._next_calls: list[Call] = []  # the calls that await and cancel the next runs of periodic tasks
+        # Only the model checks such calls, and few seeds use it. Random calls rarely come before the run is due.
         self._next_runs_left = _NEXT_RUNS_MAX_COUNT if is_single_node and not features else 0
         self._dead: deque[JobId] = deque(maxlen=10)
         # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
@@ -266,9 +266,8 @@ class Workload:
 
     def draw(self, ids: IdSource) -> Call:
         """Return a random next call for a caller. New jobs take their ids from `ids`."""
-        if (job := self._next_run) is not None:
-            self._next_run, self._next_runs_left = None, self._next_runs_left - 1
-            return CancelJob(job)
+        if self._next_calls:
+            return self._next_calls.pop(0)
         (generator,) = self._rng.choices(self._generators, self._weights)
         call = generator(ids)
         if isinstance(call, Enqueue | ChangeSchedule):
@@ -287,7 +286,8 @@ class Workload:
             self._delayed.extend([info.job for info in answer.jobs if info.state is JobState.DELAYED and info.attempt])
             next_runs = [it for it in answer.jobs if it.number and it.state is JobState.DELAYED and not it.attempt]
             if next_runs and self._next_runs_left:
-                self._next_run = next_runs[-1].job
+                self._next_calls += [AwaitResult(next_runs[0].job), CancelJob(next_runs[-1].job)]
+                self._next_runs_left -= 1
             for info in answer.jobs[:5]:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
