@@ -27,6 +27,7 @@ from ..failover.awaited_journals import AwaitedJournals
 from ..failover.hold_rules import hold_unconfirmed_transfers
 from ..failover.owner import Ownership
 from ..failover.placement import Placement
+from ..failover.transfer_copies import letter_receipts, merge_transferred
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
 from ..membership.member_list import MemberList
@@ -35,7 +36,7 @@ from ..replication.roles import Role
 from ..rules.policies import limits_of
 from ..rules.validation import is_valid_chunk
 from ..schema.effects import Caller
-from ..schema.entries import Delivered, Imported, Moved, TransferStarted
+from ..schema.entries import Imported, Moved, TransferStarted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
@@ -189,7 +190,7 @@ class Transfers:
         if not records:  # a merge has finished the jobs
             self._batch = self._start_batch(batch.log, now_ms + 1)
         elif self._ownership.is_local:
-            self._import(local, chunk)
+            self._import(local, chunk, now_ms)
         elif owner is not None and owner != local and owner in self._member_list:
             size = sum([300 + record.size for record in records])
             self._effects.send_reliable(owner, TransferJobs(chunk, now_ms), size)
@@ -226,9 +227,9 @@ class Transfers:
         if sender in self._offsets:
             offset_ms = max(offset_ms, self._offsets[sender][1])
         self._offsets[sender] = now_ms + RECENT_MS, offset_ms
-        self._import(sender, chunk.shifted(offset_ms))
+        self._import(sender, chunk.shifted(offset_ms), now_ms)
 
-    def _import(self, source: Incarnation, chunk: Chunk) -> None:
+    def _import(self, source: Incarnation, chunk: Chunk, now_ms: int) -> None:
         log, jobs = self._shards.delayed, chunk.jobs
         assert log is not None
         received = log.shard.lineage.transferred.origins
@@ -244,11 +245,10 @@ class Transfers:
             origins = [(job, *origin) for job in new]
             imported = Chunk(records=records, keyed=new, epoch=chunk.epoch, origins=origins, known_logs=[origin])
             imported.transferred = [item for item in chunk.origins if item[0] not in known]
+            imported.keyed_ids = letter_receipts(log.shard, records, now_ms)
             log.append(Imported(log.id, imported))
-        for record in chunk.records:  # Another copy of the source's shard may have transferred the job first.
-            own = log.shard.jobs.find_record(record.job) if record.mailbox.size else None
-            if own is not None and (letters := [it for it in record.mailbox if own.mailbox.get(it.id) is None]):
-                log.append(Delivered(record.job, letters, self._now_ms))
+        # Another copy of the source's shard may have transferred a job first.
+        merge_transferred(log, [item for item in chunk.records if item.job in known], chunk.epoch, now_ms)
         self._unconfirmed[source] = jobs
         log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
 

@@ -36,6 +36,7 @@ from .freed_ids import FreedIds
 from .hold_rules import hold_undecided, record_overflow, release_unjournaled
 from .mail_merge import MailMerge
 from .reconcile import NOT_STARTED, IsMember, merge
+from .transfer_copies import transfer_again
 from .without_origin import JobsWithoutOrigin
 
 
@@ -84,6 +85,7 @@ class ShardMerge:
         self._partly_known: set[int] = set()
         shard, lineage = target.shard, target.shard.lineage
         is_included = UNCLAIMED < self._known[log_id] <= lineage.known.get(log_id, 0)
+        self._is_included = is_included
         has_diverged = not is_included and any(index and lineage.known.get(key) for key, index in self._known.items())
         self._without_origin = JobsWithoutOrigin(
             shard, is_included=is_included, has_diverged=has_diverged, common=common
@@ -134,6 +136,8 @@ class ShardMerge:
                 spared=self._freed.imported,
                 is_member=self._is_member,
             )
+            if self.overlaps and self.target.name == "own" and not self._is_included:
+                transfer_again(self.target, chunk.records, chunk.epoch)
             mail.finish(now_ms)
             return count
         finally:
@@ -198,7 +202,10 @@ class ShardMerge:
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         mail = MailMerge(self.target, self._source_logs, [*children, *finished], Chunk())
+        moved = self._transfers.transferred_by_source(finished) if self.target.name == "own" else []
+        copies = [record.copy() for record in filter(None, map(shard.jobs.find_record, moved))]
         drop_silently(self.target, [*children, *finished])
+        transfer_again(self.target, copies, 0)
         mail.finish(now_ms)
         self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms), 0))
         hold_undecided(

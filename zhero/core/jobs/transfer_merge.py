@@ -3,7 +3,7 @@
 The records merge like jobs: a record is removed if the other shard has finished its job.
 """
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from ..schema.ids import JobId
 from ..schema.records import Chunk
@@ -48,6 +48,9 @@ class TransferMerge:
             transferred=[item for item in self._source.export() if not self._target.has_finished(*item)],
             complete_logs=sorted(complete - lineage.known.keys()),
         )
+
+    def transferred_by_source(self, jobs: Iterable[JobId]) -> list[JobId]:
+        return [job for job in jobs if job in self._source.origins]
 
     def finish(self, known: Mapping[int, int]) -> Chunk:
         """Return the last chunk of the merge, after which the target includes the logs `known`."""
