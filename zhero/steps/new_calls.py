@@ -7,6 +7,7 @@ call therefore waits until the replay is complete or *stalled*.
 import asyncio
 import threading
 import time
+from collections import deque
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
 
@@ -43,6 +44,7 @@ class NewCalls:
     def __init__(self, state: RunState, replay: Replay, order: ReplayOrder, waits: Waits) -> None:
         self._state, self._replay, self._order, self._waits = state, replay, order, waits
         self._lock = threading.Lock()
+        self._line = deque[object]()
         self._held: set[object] = set()
         self._new_callers: dict[
             object, tuple[CallId, Request | None]
@@ -115,10 +117,19 @@ class NewCalls:
 
     async def await_stall(self) -> None:
         """Return when the other branches have replayed their outcomes, or cannot go on."""
-        with self.holding():
-            await settle()
-            while not (self._order.is_finished or await self._is_stalled(LATE_TURN_S, self._held)):
-                pass
+        # The callers return in their order, so that parallel calls of `receive` keep theirs.
+        self._line.append(ticket := object())
+        try:
+            with self.holding():
+                await settle()
+                while True:
+                    if self._line[0] is not ticket:
+                        await settle()
+                        self._state.require_open()
+                    elif self._order.is_finished or await self._is_stalled(LATE_TURN_S, self._held):
+                        return
+        finally:
+            self._line.remove(ticket)
 
     @contextmanager
     def holding(self) -> Generator[None]:

@@ -103,7 +103,8 @@ class ReplayOrder:
             self._reached.add(call)
             self._unstarted.discard(call)
             self._pass_turn()
-        if self._unstarted and running_loop() is not None:  # Some may have started while this call was running.
+        # Other branches may have started while this call was running.
+        if self._unstarted and call in self._positions and running_loop() is not None:
             for _ in range(GAP_ITERATIONS // 2):
                 await asyncio.sleep(0)
         if (position := self._positions.get(call, 0)) > self._next:

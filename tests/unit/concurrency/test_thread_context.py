@@ -19,9 +19,11 @@ def has_job():
 async def job():
     return [await asyncio.wrap_future(pool.submit(has_job)), await asyncio.to_thread(has_job)]
 
+step = zhero.step(has_job)
+
 @zhero.task
 async def with_step():
-    await asyncio.wrap_future(pool.submit(zhero.step(has_job)))
+    await asyncio.wrap_future(pool.submit(step))
 
 async def main():
     async with TestNode([job, with_step]):

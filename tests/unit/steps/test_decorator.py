@@ -229,7 +229,7 @@ async def test_failing_run_lets_the_running_steps_of_other_branches_finish():
         await asyncio.sleep(0.05)
         calls.append("slow")
 
-    @zhero.step
+    @zhero.step(key=())
     async def flaky():
         if not has_failed.is_set():
             has_failed.set()
