@@ -144,6 +144,7 @@ class RecordEntry(NamedTuple):
 _ORIGIN_INDEX = RecordEntry._fields.index("origin")
 _DEADLINES = CallId(CallKind.SLEEP, "(timeout)", b"", b"", 0)
 _PATCH = CallId(CallKind.SLEEP, "(patch)", b"", b"*", 0)
+_UNORDERED = CallId(CallKind.SLEEP, "(unordered)", b"", b"*", 0)
 _FAILURE = CallId(CallKind.SLEEP, "(failure)", b"", b"*", 0)
 _REWIND = CallId(CallKind.SLEEP, "(rewind)", b"", b"*", 0)
 REWIND = RecordEntry(_REWIND, EntryOutcome.WAITING)
@@ -193,6 +194,16 @@ def patch_entry(name: str) -> RecordEntry:
 def read_patches(entries: Iterable[RecordEntry]) -> list[str]:
     """Return the name of each `patch_entry`."""
     return [entry.data.decode() for entry in entries if entry.call == _PATCH]
+
+
+def unordered_entry(call: CallId) -> RecordEntry:
+    """Return the entry by which parallel branches have begun with calls like this one in no fixed order."""
+    return RecordEntry(_UNORDERED, EntryOutcome.WAITING, data=digest_of_call(call._replace(number=0)))
+
+
+def read_unordered(entries: Iterable[RecordEntry]) -> set[bytes]:
+    """Return the `data` of each `unordered_entry`."""
+    return {entry.data for entry in entries if entry.call == _UNORDERED}
 
 
 def failure_entry(call: CallId, error: tuple[str, str], duration_ms: int, ended_at_ms: int) -> RecordEntry:

@@ -33,6 +33,7 @@ Which saved call belongs to which call of the code:
     arguments.py        the hash of a step's arguments
     captured.py         the objects and variables that count as arguments
     new_calls.py        the rule that a new call follows all saved ones
+    twins.py            parallel branches that begin with equal calls
     order.py            the order in which parallel branches get their saved outcomes
     semaphores.py       branches that reach a semaphore in another order
 

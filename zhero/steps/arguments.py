@@ -135,7 +135,10 @@ class ArgumentHasher:
         for path in sorted(values if self._key is None else self._key):
             name, _, attribute = path.partition(".")
             if name in values and (attribute or not only or name in only):
-                value = attrgetter(attribute)(values[name]) if attribute else values[name]
+                try:
+                    value = attrgetter(attribute)(values[name]) if attribute else values[name]
+                except AttributeError as error:
+                    raise ParamsInvalid(f"step {self._step}: `key` lists {path}, but {error}") from None
                 try:
                     parts.append(self._encode(path, [value, _unsent_state(value)]))
                 except ParamsInvalid:

@@ -231,6 +231,18 @@ def is_in_wait(task: Any, awaitable: Any) -> bool:
     return item is not None and type(item).__name__ != "FutureIter"
 
 
+def is_in_as_completed(task: Any) -> bool:
+    """Return whether `asyncio.as_completed` awaits a task. It starts its coroutines in the order of a set."""
+    callbacks: list[Any] = task._callbacks or []
+    return any(getattr(item, "__qualname__", "").startswith("_AsCompletedIterator.") for item, _ in callbacks)
+
+
+def creation_number(task: Any) -> int:
+    """Return a number that grows with each task that is created, or 0 if the task has a name of its own."""
+    number: str = task.get_name().removeprefix("Task-")
+    return int(number) if number.isdecimal() else 0
+
+
 def is_only_sleeping(task: Any) -> bool:
     return isinstance(task, asyncio.Task) and getattr(task.get_coro(), "cr_code", None) is asyncio.sleep.__code__  # pyright: ignore[reportUnknownArgumentType, reportUnknownMemberType]
 

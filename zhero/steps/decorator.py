@@ -23,7 +23,7 @@ from ..codec.step_record import CallId, CallKind, EntryOutcome, digest_of_call
 from ..codec.type_forms import signature_of
 from ..concurrency.blocking import drive, running_loop
 from ..core.schema.idempotency import KEY_BYTES
-from ..errors import Discard, ParamsInvalid, StepChanged, TaskInvalid
+from ..errors import Discard, ParamsInvalid, Signal, StepChanged, TaskInvalid
 from ..runtime.execution.backoff import Backoff, retry_delay_ms
 from ..runtime.execution.context import CURRENT_STEP, INLINE, CurrentStep
 from ..runtime.execution.groups import matches
@@ -227,7 +227,7 @@ class _Step:
         digest, earlier_digest = self._hasher.read(args, kwargs, is_old=run.state.has_old_record)
         if earlier_digest is not None and run.replay.has_unclaimed((CallKind.STEP, self.name, earlier_digest)):
             digest = earlier_digest
-        return Request(CallKind.STEP, self.name, digest, self._module)
+        return Request(CallKind.STEP, self.name, digest, self._module, is_step=True)
 
     @functools.cached_property
     def _module(self) -> bytes:
@@ -267,6 +267,9 @@ class _Step:
         try:
             with _inside_step(CurrentStep(key, step_try, self._is_sensitive)), work.running():
                 value = await self._function(*args, **kwargs) if self.is_async else self._function(*args, **kwargs)
+        except Signal as signal:
+            run.signal = signal
+            raise
         except (Exception, asyncio.CancelledError) as error:
             await work.roll_back(error)
             if isinstance(error, asyncio.CancelledError) and _is_cancelled(run):

@@ -27,9 +27,12 @@ LATE_BRANCH_S = 10.0
 _UNKNOWN_AGE_S = 30
 
 _OTHER_ARGUMENTS = (
-    "The arguments differ, or the step's object or module, or the order of parallel branches. If a value can change, "
-    "such as a timestamp, compute it in a step or leave it out with `key=`. A step must not modify its arguments. If "
-    "a deploy has moved the step, pass `name={name!r}`; if it has changed the call, use `zhero.patched`"
+    "The arguments differ, or the order of parallel branches. Compute a value that can change, such as a timestamp or "
+    "a random id, in a step. If a deploy has changed the call, use `zhero.patched`"
+)
+_OTHER_STEP = (
+    ". The step's object, closure and module count too, and it must not modify them: leave a value out with `key=`, "
+    "and if a deploy has moved the step, pass `name={name!r}`"
 )
 _OTHER_CALL = (
     "If a deploy has added, removed or replaced a call, put the change under `zhero.patched`; if it has renamed a "
@@ -90,11 +93,13 @@ class NewCalls:
                 if call not in self._paired and (equal := self._replay.claim_equal(request)) is not None:
                     self._paired[call] = equal
             if self._paired.keys().isdisjoint(held) and self.first_missing() == saved:
-                self._state.fail(self._error(new, saved))
+                self._state.fail(self._error(new, saved, held.get(new)))
 
-    def _error(self, new: CallId, saved: CallId) -> StepChanged:
+    def _error(self, new: CallId, saved: CallId, request: Request | None) -> StepChanged:
         number = [*self._replay.saved].index(saved) + 1
-        remedy = _OTHER_ARGUMENTS.format(name=new.name) if new.name and new[:2] == saved[:2] else _OTHER_CALL
+        remedy = _OTHER_ARGUMENTS if new.name and new[:2] == saved[:2] else _OTHER_CALL
+        if remedy is _OTHER_ARGUMENTS and request is not None and request.is_step:
+            remedy += _OTHER_STEP.format(name=new.name)
         return StepChanged(
             f"the code has reached {describe(new)}, but not the job's saved call {number}, which is {describe(saved)}. "
             f"Nothing has run again. {remedy}. Then retry the job"

@@ -88,6 +88,9 @@ class ReplayOrder:
         """Return the branches whose turn has not come."""
         return [branch for position, branch in self._branches.copy().items() if position > self._next]
 
+    def is_calling(self, branch: object) -> bool:
+        return branch in self._callers
+
     @contextmanager
     def calling(self) -> Generator[None]:
         """Note that the calling branch is in a call."""

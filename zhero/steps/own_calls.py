@@ -114,7 +114,7 @@ async def _early(scope: StepScope, request: Request, operation: Operation) -> An
 
 
 async def _durable(run: Run, request: Request, operation: Operation) -> Any:
-    async with run.call(request, is_transactional=False) as call:
+    async with run.call(request) as call:
         if not call.saved:
             await run.waits.memory.resume()
             await run.begin()

@@ -35,6 +35,7 @@ class Request(NamedTuple):
     Attributes:
         module: For a step without the option `name`, the hash of its module. Two modules can have equal names.
         earlier_names: For a call of a renamed task, the names that the call had before.
+        is_step: Whether the call is that of a function with `@zhero.step`.
     """
 
     kind: CallKind
@@ -42,6 +43,7 @@ class Request(NamedTuple):
     digest: bytes
     module: bytes = b""
     earlier_names: tuple[str, ...] = ()
+    is_step: bool = False
 
     @property
     def origin(self) -> bytes:

@@ -26,7 +26,7 @@ from ..core.limits import DURATION_MAX_MS
 from ..core.schema.cleanups import is_cleanup
 from ..core.schema.continuations import continuation_of
 from ..core.schema.idempotency import KEY_BYTES, idempotency_key_of
-from ..errors import NotRunning, Skip, Snooze, TaskInvalid, ZheroError
+from ..errors import NotRunning, Retry, Signal, Skip, Snooze, TaskInvalid, ZheroError
 from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
@@ -42,6 +42,7 @@ from .replay import EARLY, FIRST_CALL, Replay, Request, is_first
 from .saved_errors import dump_error, load_error
 from .state import RunState
 from .timeouts import Timeouts
+from .twins import Twins
 from .waits import Waits
 
 CANCELLATION_WAIT_S = 5.0
@@ -116,6 +117,7 @@ class Run:
     """The calls of one run. Steps, sleeps and messages use it together with its `state` and its `waits`.
 
     Attributes:
+        signal: The signal that a step has raised, if any.
         received: The `PlainReader` that has taken each plain message in this run, by its name and its key.
         queues: The `QueueReader` of each queued message, by name.
     """
@@ -133,10 +135,12 @@ class Run:
         self.waits = Waits(self.state, self.timeouts)
         self.replay = Replay(entry for entry in entries if entry.is_call)
         self.mail = RunMail(self.state, self.waits, entries)
+        self.signal: Signal | None = None
         self.received: dict[tuple[str, str], object] = {}
         self.queues: dict[str, Any] = {}
         self._order = ReplayOrder(self.state, entries)
         self._new_calls = NewCalls(self.state, self.replay, self._order, self.waits)
+        self._twins = Twins(self.state, self.replay, self._order, entries)
         self._patches = dict.fromkeys(read_patches(entries), True)
         self._is_cleanup = is_cleanup(running.run.header)
         self._is_cancelling = False
@@ -161,14 +165,10 @@ class Run:
         return self._patches[name]
 
     @asynccontextmanager
-    async def call(self, request: Request, *, is_transactional: bool = True) -> AsyncGenerator[Call]:
-        """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again.
-
-        Args:
-            is_transactional: Whether the rollback of a transaction around the call could undo its work.
-        """
-        with self._cleanup_if_cancelled(request), self._order.calling():
-            call = await self._identify(request, is_transactional=is_transactional)
+    async def call(self, request: Request) -> AsyncGenerator[Call]:
+        """Make a call in the calling branch. If the task's code cancels the call, later runs let it do so again."""
+        with await self._cleanup_if_cancelled(request), self._order.calling():
+            call = await self._identify(request)
             if not call.saved:
                 async with self._noting_interruption(call):
                     call = await self._admit(call, request)
@@ -187,14 +187,15 @@ class Run:
                     self.state.require_open()
                 await self.timeouts.replay_expiry(call.id)
 
-    def _cleanup_if_cancelled(self, request: Request) -> AbstractContextManager[None]:
+    async def _cleanup_if_cancelled(self, request: Request) -> AbstractContextManager[None]:
         """Let a step of a cancelled job run if an `except` or `finally` block makes the call or starts its branch."""
         if not self.state.is_cancelled or request.kind is not CallKind.STEP:
             return _IS_UNCHANGED
         main, current, known = self.state.scope.main, current_branch(), BRANCH.get(Branch(None, b""))
         # A plain function may start further threads because it has not noticed the cancellation.
         is_new_branch = isinstance(main, asyncio.Task) and current not in (main, known.owner)
-        return self.state.cleanup_call() if sys.exception() or is_new_branch or known.is_cleanup else _IS_UNCHANGED
+        cleans_up = sys.exception() is not None or is_new_branch or known.is_cleanup
+        return self.state.cleanup_call() if cleans_up and await self.state.begin_cleanup() else _IS_UNCHANGED
 
     @asynccontextmanager
     async def _noting_interruption(self, call: Call) -> AsyncGenerator[None]:
@@ -301,10 +302,13 @@ class Run:
             finally:
                 self.state.defer(entry)
 
-    async def _identify(self, request: Request, *, is_transactional: bool) -> Call:
+    async def _identify(self, request: Request) -> Call:
         """Count a call of the calling branch, and find what earlier runs have saved for it."""
         self.state.require_open()  # A saved step in a `finally` block must not hide the suspension.
-        if is_transactional and (is_in_transaction() or await self._is_in_outer_transaction()):
+        if (signal := self.signal or sys.exception()) is not None and self._runs_again_after(signal):
+            raise signal  # The next run returns to the `try` block, so its `finally` block must not be saved.
+        is_own_call = request.kind is CallKind.STEP and not request.is_step  # No rollback undoes an `enqueue`.
+        if not is_own_call and (is_in_transaction() or await self._is_in_outer_transaction()):
             raise TaskInvalid(
                 f"{describe(request)} is inside a database transaction, whose rollback would undo work that counts as "
                 "done: move `transaction.atomic` into a step"
@@ -323,12 +327,19 @@ class Run:
         saved = [*self.replay.entries_of(call)]
         if is_new_branch:
             self._enter_branch(call)
+            if not self.state.has_old_record:  # There, the calls of different objects look equal.
+                self._twins.check(call)
             if isinstance(current, int) and not saved and await self.timeouts.surround_thread():
                 raise TaskInvalid(
                     f"{describe(request)} runs in a thread, which the timeout of asyncio around it cannot stop: write "
                     "an `async def` step, and move the timeout and `to_thread` into it"
                 )
         return Call(call, b"" if self.state.has_old_record else request.origin, round(self.state.age_s()), saved)
+
+    def _runs_again_after(self, error: BaseException) -> bool:
+        if isinstance(error, Continuing):
+            return False
+        return isinstance(error, Snooze) or (isinstance(error, Retry) and not self.state.running.is_last_attempt)
 
     def _enter_branch(self, call: CallId) -> None:
         branch_id = digest_of_call(call) if is_first(call.branch) else call.branch
@@ -387,6 +398,10 @@ class Run:
     def is_suspended(self) -> bool:
         """Implements `AttachedRun`."""
         return self.state.is_suspended
+
+    async def await_cleanup(self) -> None:
+        """Implements `AttachedRun`."""
+        await self.state.await_cancelled_branches()
 
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Implements `AttachedRun`."""

@@ -25,11 +25,12 @@ from ..codec.step_record import (
     summary_of,
 )
 from ..concurrency.blocking import result_of, running_loop, sleep
+from ..core.schema.requests import FindJob
 from ..core.schema.values import Status
-from ..errors import Discard, RecordFull, Snooze
+from ..errors import Discard, RecordFull, Snooze, ZheroError
 from ..runtime.execution.context import ON_SAVE, ON_TIMEOUT, RunningJob
 from ..runtime.execution.step_scope import StepScope
-from .branches import SETTLE_S, current_branch, settle
+from .branches import SETTLE_S, JobTasks, current_branch, settle
 from .inspector import Inspector
 from .writer import RecordWriter
 
@@ -81,6 +82,7 @@ class RunState:
         self._outcome: Discard | Snooze | None = None
         self._started_at = time.monotonic()
         self._cleanup_until: float | None = None
+        self._is_cancel_confirmed = False
 
     @property
     def has_old_record(self) -> bool:
@@ -184,12 +186,37 @@ class RunState:
         self.scope.is_cancelled = True
         self._cancel_main()
 
-    @contextmanager
-    def cleanup_call(self) -> Generator[None]:
-        """Keep a cancelled run open for the caller, for up to `CLEANUP_MS` from the first such call."""
+    async def begin_cleanup(self) -> bool:
+        """Give the run `CLEANUP_MS` from the first such call, and return whether its job is really cancelled.
+
+        A run is also stopped if another node has taken its job over, and the job then goes on there.
+        """
+        from ..queries.jobs import find  # A module that only defines tasks does not load the queries.
+
         if self._cleanup_until is None:
             self._cleanup_until = time.monotonic() + CLEANUP_MS / 1000
             ON_TIMEOUT.get()(self.running, CLEANUP_MS)
+        if not (self.scope.is_cancelled or self._is_cancel_confirmed):
+            with suppress(ZheroError), self.busy():
+                jobs = await find(self.channel, FindJob(self.running.run.job))
+                self._is_cancel_confirmed = any(job.is_cancel_requested for job in jobs)
+        return self.scope.is_cancelled or self._is_cancel_confirmed
+
+    async def await_cancelled_branches(self) -> None:
+        """Let the branches of a cancelled job finish their cleanup. `gather` raises as soon as the first has ended."""
+        until = time.monotonic() + CLEANUP_MS / 1000
+
+        def has_unwinding_task(tasks: JobTasks) -> bool:
+            return any(task.cancelling() for task in tasks.all if task is not self.scope.main)
+
+        while self.is_cancelled and self._outcome is None and time.monotonic() < (self._cleanup_until or until):
+            if not await self.inspector.ask(has_unwinding_task, False):
+                return
+            await sleep(SETTLE_S)
+
+    @contextmanager
+    def cleanup_call(self) -> Generator[None]:
+        """Keep a cancelled run open for the caller."""
         token = _IS_CLEANUP_CALL.set(True)
         try:
             yield

@@ -153,6 +153,11 @@ async def test_state_that_cannot_be_compared_is_refused_before_the_step_runs(ste
     assert sent == []
 
 
+async def test_missing_attribute_in_key_is_refused():
+    with pytest.raises(zhero.JobFailed, match=r"ParamsInvalid: .* `key` lists order.id, but 'int' object has no"):
+        await run_job(version(in_closure("ann", "order.id")))
+
+
 async def test_closure_from_outside_the_job_can_change_its_variables_like_global_ones():
     calls = []
 

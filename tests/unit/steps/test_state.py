@@ -222,3 +222,64 @@ async def test_cleanup_has_the_id_of_the_job_and_a_later_token():
 
     (first, second), _ = await cancel(job_task(job))
     assert (first[0], first[1] < second[1]) == (second[0], True)
+
+
+@pytest.mark.parametrize("wait", [paid.receive, outside_steps])
+async def test_slow_branches_of_gather_finish_their_cleanup(wait):
+    async def book(seat):
+        try:
+            await (wait() if seat == 1 else zhero.sleep(seat * DAY))
+        finally:
+            await asyncio.sleep(0.1 * (seat - 1))
+            await note(seat)
+            await note(-seat)
+
+    done, _ = await cancel(job_task(lambda: asyncio.gather(*map(book, (1, 2, 3)))), is_running=wait is outside_steps)
+    assert sorted(done) == [-3, -2, -1, 1, 2, 3]
+
+
+async def test_run_that_is_stopped_without_a_cancellation_does_not_clean_up():
+    async def job():
+        await note("reserved")
+        try:
+            context = zhero.current()
+            executor = context.node._running()._executor
+            asyncio.get_running_loop().call_soon(executor.cancel, int(context.job_id, 16))  # as after a takeover
+            await asyncio.sleep(60)
+        finally:
+            await note("released")
+
+    effects.clear()
+    async with TestNode([job_task(job)]) as node:
+        await node.enqueue("job")
+        await node.advance()
+    assert effects == ["reserved"]
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+@pytest.mark.parametrize("signal", [zhero.Retry(), zhero.Snooze(run_in=1), zhero.TooMany(run_in=1)], ids=repr)
+async def test_steps_of_finally_wait_for_the_run_that_follows_a_signal(signal, in_group):
+    @zhero.step(key=())
+    async def call_api():
+        if zhero.current().attempt == 1:
+            raise signal
+        effects.append("called")
+
+    async def hold(call):
+        try:
+            await call
+        finally:
+            await note("released")
+
+    async def job():
+        async with asyncio.TaskGroup() as group:
+            if in_group:
+                group.create_task(hold(zhero.sleep(DAY)))
+            await hold(call_api())
+
+    effects.clear()
+    async with TestNode([job_task(job, retries=1)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance(2 * DAY)
+        await handle.result(timeout=10)
+    assert effects == ["called", "released", *["released"] * in_group]

@@ -4,10 +4,11 @@ A step in such a thread would look like a call from outside any job, and would r
 library offers no hook at which a thread gets its work, so two of its methods are wrapped once a program has steps.
 """
 
+import concurrent.futures
 import functools
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
@@ -36,9 +37,13 @@ def lost_scope() -> StepScope | None:
 @functools.cache
 def watch_threads() -> None:
     """Mark the work that the code of a job passes to a `Thread` or a `ThreadPoolExecutor` from now on."""
-    start = threading.Thread.start
-    submit: Callable[..., Future[Any]] = ThreadPoolExecutor.submit
+    setattr(threading.Thread, "start", _marking_start(threading.Thread.start))  # noqa: B010
+    with suppress(RuntimeError):  # The program is exiting, and can no longer import the class.
+        executor: Any = concurrent.futures.ThreadPoolExecutor
+        executor.submit = _marking_submit(executor.submit)
 
+
+def _marking_start(start: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
     @functools.wraps(start)
     def start_marked(self: threading.Thread) -> None:
         # The thread of an executor also works for others.
@@ -46,19 +51,19 @@ def watch_threads() -> None:
             vars(self)["run"] = functools.partial(_call_for, scope, self.run)
         start(self)
 
+    return start_marked
+
+
+def _marking_submit(submit: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(submit)
-    def submit_marked(self: ThreadPoolExecutor, function: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
+    def submit_marked(self: object, function: Any, /, *args: Any, **kwargs: Any) -> object:
         # A subclass may send the function to another interpreter.
         if (scope := calling_scope()) is None or type(self).__module__ == "concurrent.futures.interpreter":
             return submit(self, function, *args, **kwargs)
         with _IS_SUBMITTING.set(True):
             return submit(self, _call_for, scope, function, *args, **kwargs)
 
-    for kind, name, method in (
-        (threading.Thread, "start", start_marked),
-        (ThreadPoolExecutor, "submit", submit_marked),
-    ):
-        setattr(kind, name, method)
+    return submit_marked
 
 
 def _call_for(scope: StepScope, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -54,6 +54,9 @@ class AttachedRun(Protocol):
         """Whether the run is ending, so that a later run continues the job."""
         ...
 
+    async def await_cleanup(self) -> None:
+        """If the job was cancelled, wait for those of its asyncio tasks that are still handling that."""
+
     async def finish(self, error: BaseException | None) -> BaseException | None:
         """Wait for the steps that are still running. Return the exception that replaces the task's outcome, if any.
 
@@ -131,7 +134,12 @@ def _finish_sync(scope: StepScope, error: BaseException | None) -> BaseException
 async def _await_in_scope(awaitable: Awaitable[Any], scope: StepScope) -> Any:
     token, scope.main, scope.awaitable = SCOPE.set(scope), asyncio.current_task(), awaitable
     try:
-        result = await awaitable
+        try:
+            result = await awaitable
+        except asyncio.CancelledError:
+            if scope.run is not None:
+                await scope.run.await_cleanup()
+            raise
     except GeneratorExit:  # The coroutine may not wait any more, and may be in another context.
         raise
     except BaseException as error:
