@@ -226,9 +226,9 @@ def awaiters_of(task: Any) -> list[object]:
 def is_in_wait(task: Any, awaitable: Any) -> bool:
     """Return whether a task may be in `asyncio.wait`. This takes less time than a `Stack` if it awaits many tasks."""
     item = task.get_coro() if awaitable is None else awaitable
-    while type(item) is CoroutineType and item.cr_code is not vars(asyncio.tasks)["_wait"].__code__:
+    while type_of(item) is CoroutineType and item.cr_code is not vars(asyncio.tasks)["_wait"].__code__:
         item = item.cr_await
-    return item is not None and type(item).__name__ != "FutureIter"
+    return item is not None and type_of(item).__name__ != "FutureIter"
 
 
 def is_in_as_completed(task: Any) -> bool:

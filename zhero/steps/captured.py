@@ -43,7 +43,7 @@ def comparable(value: Any) -> object:
         return value.__name__
     # An object that pickles in any other way has state that its attributes do not show.
     with suppress(Exception):
-        match value.__reduce_ex__(2):
-            case (create, (kind,), state, None, None) if create is vars(copyreg)["__newobj__"]:
-                return [kind.__name__, state]
+        create, (kind,), state, items, pairs = value.__reduce_ex__(2)
+        if create is vars(copyreg)["__newobj__"] and items is pairs is None:
+            return [kind.__name__, state]
     return value
