@@ -207,7 +207,8 @@ class RunState:
         until = time.monotonic() + CLEANUP_MS / 1000
 
         def has_unwinding_task(tasks: JobTasks) -> bool:
-            return any(task.cancelling() for task in tasks.all if task is not self.scope.main)
+            # A task that is inside a step is not listed.
+            return bool(self.busy_count) or any(task.cancelling() for task in tasks.all if task is not self.scope.main)
 
         while self.is_cancelled and self._outcome is None and time.monotonic() < (self._cleanup_until or until):
             if not await self.inspector.ask(has_unwinding_task, False):

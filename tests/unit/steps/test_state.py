@@ -29,6 +29,12 @@ def note_sync(text, seconds=0):
 
 
 @zhero.step
+async def slow_note(text, seconds):
+    await asyncio.sleep(seconds)
+    effects.append(text)
+
+
+@zhero.step
 async def work():
     effects.append("working")
     await asyncio.sleep(60)
@@ -230,8 +236,8 @@ async def test_slow_branches_of_gather_finish_their_cleanup(wait):
         try:
             await (wait() if seat == 1 else zhero.sleep(seat * DAY))
         finally:
-            await asyncio.sleep(0.1 * (seat - 1))
-            await note(seat)
+            await asyncio.sleep(0.1 * (seat == 2))
+            await slow_note(seat, 0.3 * (seat == 3))
             await note(-seat)
 
     done, _ = await cancel(job_task(lambda: asyncio.gather(*map(book, (1, 2, 3)))), is_running=wait is outside_steps)
