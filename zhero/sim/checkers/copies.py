@@ -7,8 +7,9 @@ A fault can destroy copies only by ending a process. A journal matters only when
 damaged, lost its latest writes or was never used again needs no special case: the job is simply not found again.
 
 A replica that its primary has released is not a copy either. It can outlast the primary if the backup reads
-`DropReplica` late, for example after a blocked event loop. For the same reason, an older copy of an own
-shard is no copy of a job that a live node records as transferred: only the delayed shard may still run that job.
+`DropReplica` late, for example after a blocked event loop. So can a shard whose successor has accepted its handoff. For
+the same reason, an older copy of an own shard is no copy of a job that a live node records as transferred: only
+the delayed shard may still run that job.
 """
 
 from collections.abc import Collection, Iterable
@@ -20,7 +21,7 @@ from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
 from ...core.schema.members import ShardId
-from ...core.schema.messages import DropReplica, Frame
+from ...core.schema.messages import DropReplica, Frame, HandoffAccepted
 from ...core.schema.records import Chunk
 from ..processes.node import SimNode
 from ..trace import TraceStep
@@ -60,8 +61,9 @@ class JobCopies:
         self.destroyed |= jobs
 
     def _record_late_releases(self, frame: Frame, processes: Collection[SimNode]) -> None:
-        """Record the jobs whose last replica the frame releases, if its sender has exited since it sent the frame."""
+        """Record the jobs whose last copy the frame releases, if its sender has exited since it sent the frame."""
         released = {message.shard_id for message in frame.reliable if isinstance(message, DropReplica)}
+        released |= {message.into for message in frame.reliable if isinstance(message, HandoffAccepted)}
         if not released:
             return
         for sender in processes:
