@@ -13,7 +13,7 @@ import pytest
 
 import zhero
 from tests.property.test_replay import restart_after_every_save
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task
 from zhero.testing import TestNode
 
@@ -145,7 +145,8 @@ class Deployment:
         return await execute(program, decide, lambda function, label: function(label))
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(240), slow=12))
+# Of the seeds in CI, the last five fail if a new call can run before a saved one.
+@pytest.mark.parametrize("seed", variants(range(240), in_ci=[2, 5, 8, 25, 34, 78, 79, 99]))
 async def test_job_has_the_effects_of_one_path_or_fails_first(seed, monkeypatch):
     restart_after_every_save(monkeypatch)
     effects.clear()
