@@ -151,6 +151,8 @@ DJANGO_TASKS = f"""
 import asyncio, zhero
 from asgiref.sync import async_to_sync
 from django.db import models, transaction
+from django.dispatch import receiver
+from django.tasks.signals import task_finished
 {IMPORT_TASK}
 approval = zhero.Message("approval", bool)
 
@@ -172,6 +174,15 @@ class Order(models.Model):
 def other_row():
     Order.from_db("default", ["id"], [zhero.current().attempt]).ship()
     raise zhero.Snooze(run_in=0)
+
+@task
+def audit():
+    print("audit\\n", end="", flush=True)
+
+@receiver(task_finished)
+def enqueue_audit(task_result, **_):
+    if task_result.task.name == "plain":
+        audit.enqueue()
 
 @task
 def plain(order):
@@ -210,5 +221,14 @@ def test_django_tasks_use_steps_and_messages(project: Path):
     (project / "shop" / "tasks.py").write_text(DJANGO_TASKS)
     with (project / "settings.py").open("a") as settings:
         settings.write('del TASKS["default"]["OPTIONS"]["TASKS"]\n')
-    expected = ["[100, True] []", "[200, True] []", "[None, True] []", "charge 1", "charge 2", "notify 3", "ship 1"]
+    expected = [
+        "[100, True] []",
+        "[200, True] []",
+        "[None, True] []",
+        "audit",
+        "charge 1",
+        "charge 2",
+        "notify 3",
+        "ship 1",
+    ]
     assert sorted(run(project, DJANGO_PROGRAM).splitlines()) == expected

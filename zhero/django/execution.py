@@ -13,7 +13,7 @@ from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, Zher
 from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current, end_timeout
 from ..runtime.execution.failures import application_frames
 from ..runtime.execution.groups import find_signal
-from ..runtime.execution.step_scope import with_step_scope
+from ..runtime.execution.step_scope import outside_scope, with_step_scope
 from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result
@@ -36,6 +36,7 @@ STOP_POLL_S = 0.05
 """The interval at which an async task is checked for a timeout, a cancellation or a node shutdown."""
 
 
+@outside_scope()  # The receivers of the signals are not part of the task's code.
 def run_task(
     task: Any, arguments: Arguments, options: ParsedOptions, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:

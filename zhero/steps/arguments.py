@@ -155,8 +155,8 @@ class ArgumentHasher:
             subject = f"the argument {name}" if name in self._accepted else f"the variable {name.removesuffix('=')}"
             raise ParamsInvalid(
                 f"step {self._step}: {subject} ({kind}) cannot be compared between runs: pass plain data such as its "
-                f"id, list what identifies it, as in `key={(f'{name}.id', *others)!r}`, or leave it out with "
-                f"`@zhero.step(key={others!r})`{effect}"
+                f"id. Or leave it out with `@zhero.step(key={others!r})`{effect}. If it identifies the call, add an "
+                f"attribute of it there, as in {f'{name}.id'!r}"
             ) from None
 
 

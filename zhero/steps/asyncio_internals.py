@@ -338,16 +338,44 @@ def _targets_of_blocks(code: CodeType, offset: int) -> list[str]:
     bytecode: Any = dis.Bytecode(code)
     instructions = {item.offset: item for item in bytecode if item.opname != "EXTENDED_ARG"}
     entries, names = bytecode.exception_entries, list[str]()
-    # The handler of each block is covered by the handler of the block around it.
-    for _ in entries:
-        if (offset := next((item.target for item in entries if item.start <= offset < item.end), -1)) < 0:
-            break
-        if instructions[min(at for at in instructions if at > offset)].opname == "WITH_EXCEPT_START":
-            start = min(item.start for item in entries if item.target == offset)
+    for handler in _handlers_around(bytecode, offset):
+        if instructions[min(at for at in instructions if at > handler)].opname == "WITH_EXCEPT_START":
+            start = min(item.start for item in entries if item.target == handler)
             first = instructions[min(at for at in instructions if at >= start)]
             name = first.argval[0] if first.opname.count("FAST") == 2 else first.argval  # two instructions in one
             names.append(name if first.opname.startswith(("STORE_FAST", "STORE_DEREF")) else "")
     return names
+
+
+def is_in_finally(outermost_module: str) -> bool:
+    """Return whether the caller is inside a `finally` block, even if no exception has led there."""
+    return any(
+        _is_finally(frame.f_code, frame.f_lasti) for _, frame in _calls_of(threading.get_ident(), outermost_module)
+    )
+
+
+@lru_cache(maxsize=1_000)
+def _is_finally(code: CodeType, offset: int) -> bool:
+    # The compiler copies such a block: once for each ordinary way out of `try`, and once into its exception handler.
+    bytecode: Any = dis.Bytecode(code)
+    instructions = {item.offset: item for item in bytecode if item.opname != "EXTENDED_ARG"}
+
+    def handler_depth(start: int) -> int:
+        return sum(instructions[at].opname == "COPY" for at in _handlers_around(bytecode, start) if at in instructions)
+
+    own = instructions[max(at for at in instructions if at <= offset)]
+    if any((item.opname, item.positions) == ("WITH_EXCEPT_START", own.positions) for item in instructions.values()):
+        return False  # The entry and the exits of a `with` statement share one position.
+    copies = [item for item in instructions.values() if (item.opname, item.positions) == (own.opname, own.positions)]
+    return any(handler_depth(item.offset) > handler_depth(own.offset) for item in copies)
+
+
+def _handlers_around(bytecode: Any, offset: int) -> Iterator[int]:
+    """Yield the offsets of the exception handlers around an instruction. Each is covered by the one around it."""
+    for _ in (entries := bytecode.exception_entries):
+        if (offset := next((item.target for item in entries if item.start <= offset < item.end), -1)) < 0:
+            return
+        yield offset
 
 
 @lru_cache(maxsize=1)

@@ -60,6 +60,10 @@ class NewCalls:
         """Return the first saved call that the run has yet to reach, or None if its replay is complete."""
         return self._replay.first_missing(self._is_abandoned)
 
+    def missing_wait(self) -> CallId | None:
+        """Return a sleep, a `receive` or an `invoke` that is unfinished, and that this run has not reached."""
+        return next((call for call in self._replay.missing_waits() if not self._is_abandoned(call)), None)
+
     async def require_replayed(self, call: CallId, request: Request | None = None) -> CallId:
         """Return `call` when all saved calls are claimed. Fail the job if no branch can claim one of them any more.
 
@@ -93,9 +97,9 @@ class NewCalls:
                 if call not in self._paired and (equal := self._replay.claim_equal(request)) is not None:
                     self._paired[call] = equal
             if self._paired.keys().isdisjoint(held) and self.first_missing() == saved:
-                self._state.fail(self._error(new, saved, held.get(new)))
+                self._state.fail(self.error(new, saved, held.get(new)))
 
-    def _error(self, new: CallId, saved: CallId, request: Request | None) -> StepChanged:
+    def error(self, new: CallId, saved: CallId, request: Request | None = None) -> StepChanged:
         number = [*self._replay.saved].index(saved) + 1
         remedy = _OTHER_ARGUMENTS if new.name and new[:2] == saved[:2] else _OTHER_CALL
         if remedy is _OTHER_ARGUMENTS and request is not None and request.is_step:

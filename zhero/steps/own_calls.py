@@ -19,7 +19,7 @@ from ..core.schema.ids import IdSource, JobId, format_job_id
 from ..core.schema.requests import Answer, Enqueue
 from ..errors import ZheroError
 from ..runtime.execution.context import RUNNING
-from ..runtime.execution.lost_context import calling_scope
+from ..runtime.execution.lost_context import calling_scope, note_unrecorded
 from ..runtime.execution.step_scope import SCOPE, EarlyCall, StepScope
 from ..tasks.enqueue import Prepared, result_loader, submit
 from ..tasks.job import Job
@@ -91,7 +91,7 @@ async def once(request: Request, operation: Operation) -> Any:
     if (scope := calling_scope()) is None:
         return await operation(None)
     if scope is not SCOPE.get(None) or has_context_of_pool():
-        scope.unrecorded = f"{request.name} in a thread without a copy of the job's context"
+        note_unrecorded(f"{request.name} in a thread without a copy of the job's context")
         return await operation(None)
     if scope.run is None and not ((running := RUNNING.get(None)) and is_step_record(running.run.checkpoint)):
         return await _early(scope, request, operation)

@@ -129,6 +129,11 @@ class Replay:
                 del self._missing[call]
             return call
 
+    def missing_waits(self) -> list[CallId]:
+        with self._lock:
+            waits = [call for call in self._missing if call.kind is not CallKind.STEP]
+        return [call for call in waits if self.saved[call][-1].outcome is EntryOutcome.WAITING]
+
     def parent_of(self, branch: bytes) -> bytes:
         """Return the id of the branch that has started a saved branch, or that has started some first calls."""
         return branch.removesuffix(FIRST_CALL) if is_first(branch) else self._parents.get(branch, b"")
@@ -143,16 +148,25 @@ class Replay:
 
     def _saved_form(self, request: Request, counted: CallId) -> CallId | None:
         branch = counted.branch
-        # The duration of a sleep can have jitter, so its position identifies it. Parallel ones need `pair_sleeps`.
+        # The duration of a sleep can have jitter, so its position identifies it.
         if _is_unnamed_sleep(counted) and is_first(branch):
-            saved = self._first_sleeps[branch]
-            call = saved.popleft() if saved else None
-            return call if call is not None and call.digest == counted.digest and self._is_unclaimed(call) else None
+            return self._saved_first_sleep(counted)
         if _is_unnamed_sleep(counted):
             for call in self._by_branch[branch][(position := self._claim_counts[branch]) : position + 1]:
                 if _is_unnamed_sleep(call) and self._is_unclaimed(call):
                     return call
         return counted if self._is_unclaimed(counted) and self._has_module(counted, request) else None
+
+    def _saved_first_sleep(self, counted: CallId) -> CallId | None:
+        saved = self._first_sleeps[counted.branch]
+        if not saved or not self._is_unclaimed(call := saved.popleft()):
+            return None
+        if call.digest == counted.digest or all(
+            it.branch != call.branch for it in self._unclaimed.get(counted[:3], ())
+        ):
+            return call
+        self._missing[call] = None  # The sleep may be that of another branch, so it must wait for `pair_sleeps`.
+        return None
 
     def _has_module(self, call: CallId, request: Request) -> bool:
         origin = self.saved[call][0].origin

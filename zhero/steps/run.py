@@ -26,12 +26,16 @@ from ..core.limits import DURATION_MAX_MS
 from ..core.schema.cleanups import is_cleanup
 from ..core.schema.continuations import continuation_of
 from ..core.schema.idempotency import KEY_BYTES, idempotency_key_of
-from ..errors import NotRunning, Retry, Signal, Skip, Snooze, TaskInvalid, ZheroError
+from ..diagnostics.logger import LOG
+from ..errors import Discard, NotRunning, Retry, Signal, Skip, Snooze, StepChanged, TaskInvalid, ZheroError
+from ..runtime.execution import step_scope
 from ..runtime.execution.batch_calls import refuse_in_batch
 from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
 from ..runtime.execution.lost_context import calling_scope, watch_threads
+from ..runtime.execution.slots import describe_job
 from ..runtime.execution.step_scope import SCOPE, Continuing, StepScope
+from .asyncio_internals import is_in_finally
 from .branches import BRANCH, SETTLE_S, Branch, current_branch, settle
 from .mail import RunMail
 from .names import describe
@@ -48,6 +52,10 @@ from .waits import Waits
 CANCELLATION_WAIT_S = 5.0
 """How long a call that an earlier run has cancelled waits for its cancellation, before it counts as a new call."""
 _IS_UNCHANGED = nullcontext()
+_NO_CLEANUP = (
+    "the code has returned before the wait at which the job was cancelled, so it has not cleaned up. Move whatever "
+    "decides that into a step, or put a change under `zhero.patched`. Then retry the job"
+)
 
 
 class Call(NamedTuple):
@@ -111,6 +119,11 @@ def run_for_wait(operation: str) -> Run:
     raise NotRunning(
         f"{operation} was called outside a job: enqueue the task, and in a test use `zhero.testing.TestNode`"
     )
+
+
+def _is_unwinding() -> bool:
+    """Return whether the caller is in an `except` or a `finally` block. A thread can end `try` without an error."""
+    return sys.exception() is not None or is_in_finally(step_scope.__name__)
 
 
 class Run:
@@ -183,7 +196,9 @@ class Run:
                     if is_new:
                         with self.state.busy():
                             await self._order.await_gap()
-                if self.state.is_cancelled:  # A thread cannot be interrupted, so its step has finished.
+                if (
+                    self.state.is_cancelled and not _is_unwinding()
+                ):  # A thread cannot be interrupted, so its step has finished.
                     self.state.require_open()
                 await self.timeouts.replay_expiry(call.id)
 
@@ -194,7 +209,7 @@ class Run:
         main, current, known = self.state.scope.main, current_branch(), BRANCH.get(Branch(None, b""))
         # A plain function may start further threads because it has not noticed the cancellation.
         is_new_branch = isinstance(main, asyncio.Task) and current not in (main, known.owner)
-        cleans_up = sys.exception() is not None or is_new_branch or known.is_cleanup
+        cleans_up = _is_unwinding() or is_new_branch or known.is_cleanup
         return self.state.cleanup_call() if cleans_up and await self.state.begin_cleanup() else _IS_UNCHANGED
 
     @asynccontextmanager
@@ -213,7 +228,7 @@ class Run:
     async def _admit(self, call: Call, request: Request) -> Call:
         """Return when a call without a saved form may begin. It may turn out to be the call of another branch."""
         if self._is_cleanup and not self.state.is_cancelled:
-            await self._raise_cancellation()
+            await self._raise_cancellation(call)
         if (equal := await self._new_calls.require_replayed(call.id, request)) == call.id:
             return call
         if call.id.branch and equal.branch:  # The calls that follow are likely to be those of that branch too.
@@ -238,7 +253,7 @@ class Run:
     async def _prepare_outcome(self, call: Call) -> None:
         """Return when a call that has no saved outcome may get one."""
         if self._is_cleanup and not self.state.is_cancelled:
-            await self._raise_cancellation()
+            await self._raise_cancellation(call)
         if call.saved and self.state.settings.is_dry:
             # An old record may lack the end of a sleep, and then only its later calls show that the job has gone on.
             is_over = call.id.kind is CallKind.SLEEP and call.saved[0].until_ms <= self.state.now_ms()
@@ -255,12 +270,14 @@ class Run:
         if (call.id.branch or call.saved) and not self._order.is_finished:
             await self._new_calls.await_stall()
 
-    async def _raise_cancellation(self) -> NoReturn:
+    async def _raise_cancellation(self, call: Call) -> NoReturn:
         """In a cleanup job, cancel the task's function once all branches have come as far as in the cancelled job."""
         is_first_branch, self._is_cancelling = not self._is_cancelling, True
         with self._new_calls.holding():
             if is_first_branch:
                 await self._new_calls.await_stall()
+                if (wait := self._new_calls.missing_wait()) is not None:
+                    self.state.fail(self._new_calls.error(call.id, wait))
                 self.state.cancel()
             while self.state.is_open():
                 await sleep(SETTLE_S)
@@ -416,6 +433,14 @@ class Run:
         outcome = await self.state.finish(after_error, is_over=is_over)
         if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
             await self.state.save_if_space(layout)
+        if outcome is None and self._is_cleanup and error is None and self._new_calls.missing_wait() is not None:
+            return StepChanged(_NO_CLEANUP)
+        if self.state.has_begun_cleanup and not self._is_cleanup and isinstance(error or outcome, Exception | Discard):
+            LOG.error(
+                "! the cleanup of the cancelled %s has failed: %s",
+                describe_job(self.state.running.run),
+                type(error or outcome).__name__,
+            )
         if outcome is None and self.state.scope.is_cancelled and isinstance(error, asyncio.CancelledError):
             return None if self.state.running.stop else Skip("the cancelled job has cleaned up")
         return outcome

@@ -181,6 +181,10 @@ class RunState:
     def is_cancelled(self) -> bool:
         return self.scope.is_cancelled or (self.running.stop is Status.CANCELLED and not self.running.interrupted)
 
+    @property
+    def has_begun_cleanup(self) -> bool:
+        return self._is_cancel_confirmed
+
     def cancel(self) -> None:
         """Raise the cancellation in a cleanup job."""
         self.scope.is_cancelled = True

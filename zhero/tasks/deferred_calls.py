@@ -7,11 +7,13 @@ from typing import Any
 
 from ..core.schema.ids import format_job_id
 from ..errors import ParamsInvalid, TaskInvalid
+from ..runtime.execution.lost_context import note_unrecorded
 from .enqueue import Prepared, prepare
 from .flow import Flow
 from .running_nodes import any_hub
 from .task import Task
 from .template import HubBase, definition_of
+from .transactions import AFTER_COMMIT
 
 
 def prepare_call(caller: str, task: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[HubBase, Prepared]:
@@ -33,6 +35,8 @@ def prepare_call(caller: str, task: object, args: Sequence[Any], kwargs: Mapping
         raise TaskInvalid(f"{caller} needs a task, not {task!r}: decorate the function with @zhero.task")
     if prepared.template.options.enqueue_on_commit is False:
         raise ParamsInvalid(f"{caller} always follows the commit: remove the option `enqueue_on_commit=False`")
+    if prepared.template.options.key is None:
+        note_unrecorded(AFTER_COMMIT)
     return hub, prepared
 
 

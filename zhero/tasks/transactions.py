@@ -20,11 +20,12 @@ from ..diagnostics.private_names import has_private_names
 from ..runtime.execution.context import RUNNING
 from ..runtime.execution.django_connections import connections_in_atomic, may_have_transaction
 from ..runtime.execution.django_sessions import uses_django
-from ..runtime.execution.lost_context import calling_scope
+from ..runtime.execution.lost_context import calling_scope, note_unrecorded
 from .enqueue import Prepared, submit, submit_soon
 from .job import Job
 from .template import HubBase
 
+AFTER_COMMIT = "an enqueue that is part of a database transaction"
 _hidden = threading.local()
 
 
@@ -42,8 +43,8 @@ def submit_or_defer_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
 def submit_or_defer_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     if jobs := defer(hub, prepared):
         return jobs[0]
-    if (scope := calling_scope()) is not None and prepared.template.options.key is None:
-        scope.unrecorded = "`enqueue_soon`, which does not wait until it could be saved"
+    if prepared.template.options.key is None:
+        note_unrecorded("`enqueue_soon`, which does not wait until it could be saved")
     return submit_soon(hub, prepared)
 
 
@@ -73,7 +74,10 @@ def defer(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     if option is False or not uses_django():
         return []
     with outside_loop():
-        return hub._defer(prepared) if option or may_have_transaction() else []
+        jobs: list[Job[Any]] = hub._defer(prepared) if option or may_have_transaction() else []
+    if jobs and prepared.template.options.key is None:
+        note_unrecorded(AFTER_COMMIT)
+    return jobs
 
 
 @contextmanager

@@ -148,7 +148,7 @@ async def test_call_does_not_get_the_result_of_another_object(kind):
     ],
 )
 async def test_state_that_cannot_be_compared_is_refused_before_the_step_runs(step, problem):
-    with pytest.raises(zhero.JobFailed, match=f"ParamsInvalid: .* {problem} cannot be compared .*`key="):
+    with pytest.raises(zhero.JobFailed, match=f"ParamsInvalid: .* {problem} cannot be compared .*key="):
         await run_job(version(step))
     assert sent == []
 

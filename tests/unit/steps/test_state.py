@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -289,3 +290,66 @@ async def test_steps_of_finally_wait_for_the_run_that_follows_a_signal(signal, i
         await node.advance(2 * DAY)
         await handle.result(timeout=10)
     assert effects == ["called", "released", *["released"] * in_group]
+
+
+async def test_plain_function_that_ends_its_block_without_an_error_cleans_up():
+    def hold(seat):
+        try:
+            note_sync("working")
+            while not zhero.current().cancelled:
+                time.sleep(0.01)
+        finally:
+            note_sync(seat)
+            note_sync(-seat)
+
+    @zhero.task
+    def job():
+        hold(1)
+        with suppress(ValueError):
+            return note_sync("booked")
+
+    assert await cancel(job, is_running=True) == ([1, -1], {})
+
+
+@pytest.mark.parametrize("change", ["step", "return"])
+async def test_cleanup_job_that_does_not_reach_the_wait_fails_until_the_code_is_corrected(change):
+    async def job():
+        await note("reserved")
+        if changes == ["return"]:
+            return
+        if changes == ["step"]:
+            await note("added")
+        try:
+            await paid.receive()
+        finally:
+            await note("released")
+
+    changes = []
+    effects.clear()
+    async with TestNode([job_task(job)]) as node:
+        handle = await node.enqueue("job")
+        await node.advance()
+        changes.append(change)
+        await handle.cancel()
+        await node.advance()
+        ((cleanup_id, view),) = (await node.failed_jobs()).items()
+        assert ("StepChanged" in str(view.error), view.cleanup_of) == (True, handle.id)
+        changes.clear()
+        await node.retry(cleanup_id)
+        await node.advance()
+    assert effects == ["reserved", "released"]
+
+
+async def test_failed_cleanup_of_a_running_job_is_logged(caplog):
+    @zhero.step
+    async def release():
+        raise OSError
+
+    async def job():
+        try:
+            await work()
+        finally:
+            await release()
+
+    await cancel(job_task(job), is_running=True)
+    assert "the cleanup of the cancelled job" in caplog.text

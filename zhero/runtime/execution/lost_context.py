@@ -28,6 +28,12 @@ def calling_scope() -> StepScope | None:
     return scope if CURRENT_STEP.get(None) is None else None
 
 
+def note_unrecorded(effect: str) -> None:
+    """Note that the code of the calling job, if any, has an effect that its step record could not show."""
+    if (scope := calling_scope()) is not None:
+        scope.unrecorded = effect
+
+
 def lost_scope() -> StepScope | None:
     """Return the scope of the running job that has passed the calling code to another thread, or None."""
     scope = _WORKS_FOR.get()

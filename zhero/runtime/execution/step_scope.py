@@ -6,7 +6,8 @@ function ends, that run can replace the outcome, so middleware and the executor 
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from threading import get_ident
 from typing import Any, NamedTuple, Protocol
@@ -124,6 +125,14 @@ def with_step_scope(call: Call, encode_arguments: ArgumentEncoder | None = None)
         raise replacement
 
     return run
+
+
+@contextmanager
+def outside_scope() -> Generator[None]:
+    """Run code that surrounds a task's function, as middleware does. None of its calls is saved."""
+    (ended := StepScope()).main = None
+    with SCOPE.set(ended):
+        yield
 
 
 def _finish_sync(scope: StepScope, error: BaseException | None) -> BaseException | None:
