@@ -10,6 +10,7 @@ from ..codec.restores import encode_part
 from ..core.limits import LARGE_BYTES, OVERRIDES_MAX_COUNT, PAUSES_MAX_COUNT
 from ..core.membership.overrides import Overrides, key_of
 from ..core.rules.overrides import is_active
+from ..core.schema.cleanups import inherits_turn
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.overrides import LimitOverride, in_pages
@@ -206,12 +207,17 @@ def _parts_of(contents: Contents) -> Iterator[RestorePart]:
             [Chunk(records=runs, schedules=[schedule.state], occurrences=occurrences, epoch=contents.epoch)]
         )
     builder = _PartBuilder(contents.epoch)
-    for job in sorted(jobs.values(), key=lambda job: job.order):
+    for job in sorted(jobs.values(), key=lambda job: (not _goes_first(job.record), job.order)):
         if not builder.fits(job.record):
             yield builder.part
             builder = _PartBuilder(contents.epoch)
         builder.add(job)
     yield builder.part
+
+
+def _goes_first(record: JobRecord) -> bool:
+    # A cleanup job is newer than the jobs that wait for it, and those can start before a later part is added.
+    return record.state is not JobState.DEAD and inherits_turn(record.header)
 
 
 class _PartBuilder:

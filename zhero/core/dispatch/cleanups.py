@@ -40,7 +40,8 @@ def _needs_cleanup(record: JobRecord, last_run: Outcome | None) -> bool:
 def _cleanup_job(shard: Shard, record: JobRecord, at_ms: int) -> Put:
     job, header = record.job, record.header
     _, number = shard.occurrences.get(job, ("", 0))
-    cancelled = CancelledJob(idempotency_key(job, header), number, record.attempt, display_id(job, header.key))
+    key, had_turn = idempotency_key(job, header), shard.queue.has_turn(job)
+    cancelled = CancelledJob(key, number, record.attempt, had_turn, display_id(job, header.key))
     carried = (*_inherited(header.carried), (CLEANUP_HEADER, cancelled.text))
     header = replace(header.with_key(""), carried=carried, unique=None, step=None, on_failure=None)
     header = replace(header, expires_ms=0, due_after_ms=0)

@@ -69,7 +69,7 @@ class LimitedQueue(Protocol):
 
     def is_ready(self, job: JobId) -> bool: ...
 
-    def is_standby(self, job: JobId) -> bool: ...
+    def has_turn(self, job: JobId) -> bool: ...
     def age_of(self, job: JobId) -> Age: ...
 
 
@@ -376,12 +376,10 @@ class Limiter:
         self._admit_all(expects_older_jobs)
 
     def _count_started(self, job: JobId) -> None:
-        is_assigned = self._jobs.is_assigned(job)
-        has_turn = is_assigned or self._jobs.is_retrying(job) or self._jobs.is_held_in_line(job)
-        lane = self._lane_of(job) if has_turn and not self._queue.is_standby(job) else None
+        lane = self._lane_of(job) if self._queue.has_turn(job) else None
         if lane is None:
             return
-        if is_assigned and job not in self._assigned:
+        if self._jobs.is_assigned(job) and job not in self._assigned:
             lane.active_count += 1
             self._acquire(lane, job)
         elif lane.fifo_keys:

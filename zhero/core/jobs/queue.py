@@ -716,8 +716,10 @@ class JobQueue:
         self.enqueue_unblocked(record.job if was_blocked else None)
         self.withdraw_blocked(record)
 
-    def is_standby(self, job: JobId) -> bool:
-        return job in self._shard.unique.standby
+    def has_turn(self, job: JobId) -> bool:
+        """Return whether `job` blocks all other jobs of its `in_order` limits, if it has any, until it has finished."""
+        has_started = self._jobs.is_assigned(job) or self._jobs.is_retrying(job) or self._jobs.is_held_in_line(job)
+        return has_started and job not in self._shard.unique.standby
 
     def withdraw_blocked(self, record: JobRecord) -> None:
         """Take the jobs that the key of `record` now blocks out of the limiter, where they would hold up other jobs."""

@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from ...errors import Bug
 from ..codec import IdReader
 from ..rules.definitions import parse_definition
+from ..schema.cleanups import inherits_turn
 from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
@@ -321,10 +322,15 @@ class JobStore:
         return ["" if job in alone else it.header.task for job in jobs if (it := batches.get(job) or records.get(job))]
 
     def is_retrying(self, job: JobId) -> bool:
-        """Return whether `job` has run before and is now delayed or ready for another attempt."""
+        """Return whether `job` has run before and is now delayed or ready for another attempt.
+
+        The first run of a cleanup job counts as another attempt of the cancelled job, if that job had its turn.
+        """
         record = self.stored_records.get(job)
-        if record is None or not record.attempt or record.state not in (JobState.DELAYED, JobState.READY):
+        if record is None or record.state not in (JobState.DELAYED, JobState.READY):
             return False
+        if not record.attempt:
+            return inherits_turn(record.header)
         if record.has_turn is None:  # An operator's retry clears the tries and the due time, but so can new arguments.
             return record.outcome is None or bool(record.tries or record.due_at_ms)
         return record.has_turn

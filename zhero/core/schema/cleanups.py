@@ -18,18 +18,20 @@ class CancelledJob(NamedTuple):
     Attributes:
         number: The number of the scheduled run, or 0.
         attempt: How often the job has started. The fencing tokens of the cleanup job follow those of these runs.
+        had_turn: Whether the job had its turn in strict FIFO order, which the cleanup job then inherits.
         job_id: The id that users see.
     """
 
     idempotency_key: bytes
     number: int
     attempt: int
+    had_turn: bool
     job_id: str
 
     @property
     def text(self) -> str:
         """The value of `CLEANUP_HEADER`."""
-        return f"{self.idempotency_key.hex()} {self.number} {self.attempt} {self.job_id}"
+        return f"{self.idempotency_key.hex()} {self.number} {self.attempt} {self.had_turn:d} {self.job_id}"
 
 
 def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
@@ -37,8 +39,8 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
     for name, value in carried:
         if name == CLEANUP_HEADER:
             try:
-                key, number, attempt, job_id = value.split(" ", 3)
-                return CancelledJob(bytes.fromhex(key), int(number), int(attempt), job_id)
+                key, number, attempt, had_turn, job_id = value.split(" ", 4)
+                return CancelledJob(bytes.fromhex(key), int(number), int(attempt), bool(int(had_turn)), job_id)
             except ValueError:
                 return None
     return None
@@ -46,3 +48,8 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
 
 def is_cleanup(header: Header) -> bool:
     return cancelled_job_of(header.carried) is not None
+
+
+def inherits_turn(header: Header) -> bool:
+    """Return whether a job is a cleanup job that takes the turn of the cancelled job in strict FIFO order."""
+    return (cancelled := cancelled_job_of(header.carried)) is not None and cancelled.had_turn

@@ -6,14 +6,15 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.exports import earlier_cluster, export, load
 from tests.support.flows import FLOW, enqueue_call, step
 from zhero.codec.values import encode
 from zhero.core.limits import CARRIED_MAX_BYTES, KEY_MAX_LENGTH, Limits
 from zhero.core.schema.cleanups import cancelled_job_of, is_cleanup
-from zhero.core.schema.constraints import UniqueRule
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.continuations import FreshStart
 from zhero.core.schema.idempotency import idempotency_key_of
-from zhero.core.schema.ids import keyed_id
+from zhero.core.schema.ids import JobId, cleanup_job_id, keyed_id
 from zhero.core.schema.requests import ActionResult, CancelJob, Enqueue, FindJob, SaveCheckpoint, WakeJob
 from zhero.core.schema.values import (
     JOB_SLEEPING,
@@ -30,6 +31,7 @@ from zhero.core.schema.values import (
     TaskSpec,
     interrupted_report,
 )
+from zhero.exports import restore
 from zhero.runtime.execution.context import RUNNING, RunningJob, current
 from zhero.views.job_notes import describe_cleanup
 from zhero.views.models import to_job_view
@@ -41,6 +43,7 @@ SLEEPING = Outcome(Status.FAILED, failure=Failure(JOB_SLEEPING, "an hour"))
 FAILED = Outcome(Status.FAILED, failure=Failure("ValueError", "no luck"))
 CONTINUING = replace(SLEEPING, result=FreshStart("1", "", PARAMS).pack())
 CANCELLED = Outcome(Status.CANCELLED)
+ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered()", running=1, in_order=True),))
 
 
 def single_peer(*specs: TaskSpec, **options) -> Peer:
@@ -261,3 +264,109 @@ def test_merge_drops_the_second_copy_of_a_finished_cleanup_job(order: str, field
     cluster.run(10_000)
     assert len(cleanups(cluster)) == 2
     assert not any(peer.engine.status.shards.find_job(job) for peer in (first, second))
+
+
+def enqueue(peer: Peer, task: str = "ordered", params: bytes = PARAMS) -> JobId:
+    job = peer.cluster.new_id()
+    peer.ask(Enqueue(task, [(job, params)]))
+    peer.cluster.run(200)
+    return job
+
+
+def leave_unstarted_cleanup(peer: Peer) -> JobId:
+    """Cancel a suspended job while another job fills the only slot, and return the job that is next in line."""
+    run = suspend(peer, "ordered")
+    start(peer, "t")
+    later = enqueue(peer)
+    cancel(peer, run)
+    assert not cleanups(peer.cluster)
+    return later
+
+
+def assert_cleanup_precedes(peer: Peer, later: JobId) -> None:
+    cluster = peer.cluster
+    (cleanup,) = cleanups(cluster)
+    assert later not in [run.job for run in peer.runs]
+    report(cluster, cleanup, FAILED, Disposition.RETRY)
+    assert later not in [run.job for run in peer.runs]
+    retry = next_run(cluster, lambda: peer.ask(WakeJob(cleanup.job)))
+    report(cluster, retry, SUCCEEDED, Disposition.DONE)
+    assert peer.runs[-1].job == later
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_cleanup_job_inherits_the_turn(is_running: bool) -> None:
+    peer = single_peer(ORDERED)
+    run = start(peer, "ordered") if is_running else suspend(peer, "ordered")
+    later = enqueue(peer)
+    cancel(peer, run)
+    if is_running:
+        report(peer.cluster, run, SLEEPING)
+    assert_cleanup_precedes(peer, later)
+
+
+def test_cancelled_cleanup_job_gives_up_the_turn() -> None:
+    peer = single_peer(ORDERED, slots=1)
+    later = leave_unstarted_cleanup(peer)
+    suspended, blocker = peer.runs
+    peer.ask(CancelJob(cleanup_job_id(idempotency_key_of(suspended))))
+    report(peer.cluster, blocker, SUCCEEDED, Disposition.DONE)
+    assert [run.job for run in peer.runs[2:]] == [later]
+
+
+def test_cleanup_job_keeps_the_turn_after_a_failover() -> None:
+    cluster = form_cluster("a", run_duration_ms=None, specs=(ORDERED,), slots=1)
+    backup = cluster.start("b", "a")
+    backup.run_duration_ms = None
+    cluster.run(8_000)
+    later = leave_unstarted_cleanup(cluster.peers["a"])
+    cluster.kill("a")
+    cluster.run(10_000)
+    backup.define(ORDERED)
+    cluster.run(10_000)
+    assert_cleanup_precedes(backup, later)
+
+
+def test_cleanup_job_keeps_the_turn_after_a_restart() -> None:
+    peer = single_peer(ORDERED, slots=1, disks=True)
+    cluster, later = peer.cluster, leave_unstarted_cleanup(peer)
+    cluster.kill("a")
+    peer = cluster.restart("a")
+    peer.run_duration_ms = None
+    peer.define(ORDERED)
+    cluster.run(60_000)
+    assert_cleanup_precedes(peer, later)
+
+
+@pytest.mark.parametrize("jobs_per_part", [1, 100])
+def test_cleanup_job_keeps_the_turn_after_an_import(jobs_per_part: int, monkeypatch) -> None:
+    monkeypatch.setattr(restore, "PART_JOBS_MAX_COUNT", jobs_per_part)
+    source = earlier_cluster("x", slots=1, specs=(ORDERED,)).peers["x"]
+    later = leave_unstarted_cleanup(source)
+    peer = single_peer(ORDERED)
+    load(peer, export(source))
+    peer.cluster.run(1_000)
+    assert_cleanup_precedes(peer, later)
+
+
+def test_job_that_has_given_way_leaves_no_turn() -> None:
+    peer = single_peer(replace(ORDERED, unique=UniqueRule(then="again")))
+    first = start(peer, "ordered")
+    other = enqueue(peer, params=encode({"order": 8}, "params"))
+    enqueue(peer)
+    report(peer.cluster, first, SLEEPING)
+    assert peer.runs[-1].job == other
+    report(peer.cluster, peer.runs[-1], FAILED, Disposition.RETRY)
+    cancel(peer, first)
+    assert peer.engine.status.shards.find_job(cleanup_job_id(idempotency_key_of(first)))
+    assert not cleanups(peer.cluster)
+
+
+def test_cleanup_job_without_limits_goes_before_the_waiting_jobs() -> None:
+    peer = single_peer(TaskSpec("job"), slots=1)
+    run = suspend(peer, "job", key="first")
+    blocker = start(peer, "job", key="second")
+    peer.ask(Enqueue("job", [(keyed_id("job", "third"), PARAMS)], keyed=True, key="third"))
+    cancel(peer, run)
+    report(peer.cluster, blocker, SUCCEEDED, Disposition.DONE)
+    assert is_cleanup(peer.runs[2].header)

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from ...limits import UNPACKED_BYTES
+from ...schema.cleanups import inherits_turn
 from ...schema.entries import BroadcastStarted, Put, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ...schema.ids import child_job_id
 from ...schema.payloads import NO_PARAMS
@@ -98,12 +99,15 @@ def add_record(shard: ShardParts, record: JobRecord) -> None:
     shard.steps.update(record)
     if record.worker is not None:
         shard.jobs.assign_to(record, record.worker)
+    takes_turn = not record.attempt and inherits_turn(record.header)
     if shard.queue.limiter is not None and (
-        record.worker is not None or record.attempt or shard.jobs.is_held_in_line(record.job)
+        record.worker is not None or record.attempt or takes_turn or shard.jobs.is_held_in_line(record.job)
     ):
         shard.queue.limiter.adopt(record.job)
     if record.state is JobState.READY:
-        shard.queue.enqueue_ready(record.header, [record.job], record.target)
+        # The limiter sorts the jobs at the front of a lane by age, which would move a cleanup job to the back again.
+        front = takes_turn and not record.header.limits
+        shard.queue.enqueue_ready(record.header, [record.job], record.target, front=front)
     elif record.state is JobState.DELAYED:
         shard.queue.due.push(record.due_at_ms, record.job)
     if shard.name == "own" or record.is_transferring:
