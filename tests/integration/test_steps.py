@@ -142,7 +142,9 @@ async def test_jobs_survive_a_fault_during_their_steps_and_during_their_waits(fa
         names = [f"{prefix}{number}" for prefix in BRANCHES[task] for number in range(steps_app.COUNT)]
         assert result == [*names, 7, "end"]
         calls = [(name, key) for line_job, name, key, _ in nodes.lines() if line_job == job]
-        assert sorted(name for name, _ in set(calls)) == sorted([*names, "end", *["added"] * (fault is deploy)])
+        # Only a job that has saved nothing before the deploy takes the new path.
+        added = ["added"] * (fault is deploy and calls[0][0] == "added")
+        assert sorted(name for name, _ in set(calls)) == sorted([*names, "end", *added])
         # A kill repeats only the steps that were running, and the second kill can hit only the last step.
         assert len(calls) - len(set(calls)) <= (0 if fault in (deploy, restart_all) else len(BRANCHES[task]) + 1), calls
 

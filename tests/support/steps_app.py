@@ -48,7 +48,7 @@ async def on_loop():
     async def branch(prefix):
         return [await work(f"{prefix}{number}") for number in range(COUNT)]
 
-    if is_new():
+    if is_new() and zhero.patched("added"):
         await asyncio.to_thread(added)
     names = await asyncio.gather(branch("a"), branch("b"))
     answer = await approval.receive()
@@ -57,7 +57,7 @@ async def on_loop():
 
 
 def plain():
-    if is_new():
+    if is_new() and zhero.patched("added"):
         added()
     names = [work_sync(f"a{number}") for number in range(COUNT)]
     answer = approval.receive_sync()
