@@ -184,16 +184,18 @@ def test_cancellation_reaches_the_children_after_a_kill(deployment):
 
 @pytest.mark.release
 def test_jobs_move_between_releases_in_both_directions(deployment):
-    new = deployment.start(CURRENT, "new")
-    new("start()")
-    new("send(1, 2, 3, 4, 5)")
-    new.wait_until("len(children(4)) == 3 and await all_wait_for('child')")
     old = deployment.start(PREVIOUS, "old")
-    new.wait_until("len(hub.members()) == 2")
+    old("start()")
+    old("send(1, 2, 3, 4, 5)")
+    old.wait_until("len(children(4)) == 3 and await all_wait_for('child')")
+    # The previous release can no longer join once it has had no member.
+    new, other = deployment.start(CURRENT, "new"), deployment.start(PREVIOUS, "other")
+    new.wait_until("len(hub.members()) == 3")
+    old.stop()
     new.stop()
     new = deployment.start(CURRENT, "newer")
     new.wait_until("len(hub.members()) == 2")
-    old.stop()
+    other.stop()
     new("send(6, 0)")
     new("release()")
     assert new("results()") == EXPECTED

@@ -253,7 +253,8 @@ class _Step:
                         return error
                 finally:
                     withdraw_parts(run.state.running, step_try)
-            if run.state.settings.replays and not run.state.is_cancelled:
+            # To wait for another branch's step would let its outcome overtake this one.
+            if run.state.settings.replays and not (run.state.is_cancelled or run.state.busy_count):
                 await run.waits.restart("replaying its steps")
         return None
 

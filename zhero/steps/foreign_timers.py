@@ -13,7 +13,7 @@ from .suspension import caller_in
 
 ADVICE = (
     "a replay could not repeat what that decides. Use `timeout=`, `asyncio.timeout`, `asyncio.wait_for` or a cancel "
-    "scope of AnyIO directly around the call, or let the call race with `zhero.sleep`"
+    "scope of AnyIO around the call or its `TaskGroup`, or let the call race with `zhero.sleep`"
 )
 
 
@@ -48,4 +48,4 @@ def _timers_of_waiter(tasks: JobTasks, waiter: object, awaited: object) -> Itera
     if stack.is_race and any(map(is_only_sleeping, stack.awaited)):
         yield f"a race with `asyncio.sleep` in {name}"
     if stack.timeouts and awaited not in stack.children:
-        yield f"a timeout in {name} that does not cancel it"
+        yield f"a timeout around `asyncio.wait` or `shield` in {name}, which pass no cancellation on"

@@ -52,7 +52,7 @@ class ReplayOrder:
     """
 
     def __init__(self, state: RunState, entries: Sequence[RecordEntry]) -> None:
-        calls = [(index, entry) for index, entry in enumerate(entries) if entry.is_call and entry.call.branch != EARLY]
+        calls = [(index, entry) for index, entry in enumerate(entries) if entry.is_call]
         latest = {entry.call: entry for _, entry in calls}
         # A later outcome can make the task cancel a branch, which must have reached its saved wait by then.
         places = {
@@ -75,6 +75,8 @@ class ReplayOrder:
         self._next = 0
         self._reached: set[CallId] = set()
         self._unstarted = {call for call in latest if is_first(call.branch)}  # the branches, by their first calls
+        # These early calls have ended before any other call has begun, perhaps without letting another branch run.
+        self._immediate = {call for call, entry in latest.items() if call.branch == EARLY and entry.is_sequential}
         self._callers: set[object] = set()  # the branches that are in a call
         self._waiting: dict[int, concurrent.futures.Future[None]] = {}  # by position
         self._branches: dict[int, object] = {}  # those of `_waiting`
@@ -107,7 +109,7 @@ class ReplayOrder:
             self._unstarted.discard(call)
             self._pass_turn()
         # Other branches may have started while this call was running.
-        if self._unstarted and call in self._positions and running_loop() is not None:
+        if self._unstarted and call in self._positions and call not in self._immediate and running_loop() is not None:
             for _ in range(GAP_ITERATIONS // 2):
                 await asyncio.sleep(0)
         if (position := self._positions.get(call, 0)) > self._next:
@@ -116,10 +118,13 @@ class ReplayOrder:
     def end_turn(self, call: CallId) -> None:
         """Let the next outcome be replayed. One of another branch follows after a gap."""
         if (position := self._positions.get(call)) is not None:
-            following = self._turns[position + 1].call.branch if position + 1 < len(self._turns) else b""
+            next_call = self._turns[position + 1].call if position + 1 < len(self._turns) else None
+            following = b"" if next_call is None else next_call.branch
             # The first calls of all branches with one parent have the same branch id.
-            is_sequential = following == call.branch and not is_first(call.branch)
-            self._after(0 if is_sequential else GAP_ITERATIONS, partial(self._pass, position))
+            is_sequential = following == call.branch != EARLY and not is_first(call.branch)
+            self._after(
+                0 if is_sequential or next_call in self._immediate else GAP_ITERATIONS, partial(self._pass, position)
+            )
 
     def _pass(self, position: int) -> None:
         with self._lock:

@@ -25,7 +25,7 @@ from ..tasks.enqueue import Prepared, result_loader, submit
 from ..tasks.job import Job
 from ..tasks.template import HubBase
 from .replay import Request
-from .run import Run, current_run
+from .run import Run, current_run, note_early_call
 from .saved_errors import dump_error, load_error
 
 _DIGEST_BYTES = 8
@@ -98,8 +98,8 @@ async def once(request: Request, operation: Operation) -> Any:
     # zhero 0.5.0 saves no such calls, so its records do not show which of them have happened.
     if (run := current_run(request.name)) is None or run.state.has_old_record:
         return await operation(None)
-    if (early := run.replay.claim_equal(request, is_early=True)) is not None:
-        return _result_in(run.replay.entries_of(early)[-1])
+    if (early := await run.replay_early_call(request)) is not None:
+        return _result_in(early)
     return await _durable(run, request, operation)
 
 
@@ -107,9 +107,9 @@ async def _early(scope: StepScope, request: Request, operation: Operation) -> An
     try:
         result = await operation(None)
     except ZheroError as error:
-        scope.add_early_call(EarlyCall(request, None, dump_error(error)))
+        await note_early_call(scope, EarlyCall(request, None, dump_error(error)))
         raise
-    scope.add_early_call(EarlyCall(request, result, b""))
+    await note_early_call(scope, EarlyCall(request, result, b""))
     return result
 
 

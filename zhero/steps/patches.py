@@ -9,8 +9,8 @@ from .run import current_run
 def patched(name: str) -> bool:
     """Return whether the current job takes the new path of a change to its steps, sleeps or messages.
 
-    The answer is False for a job that had already passed this place under the earlier code. It is the same at all calls
-    with this name, in all runs of a job. Outside a job, it is True.
+    The answer is False for a job that has saved a call after this place under the earlier code. It is the same at all
+    calls with this name, in all runs of a job. Outside a job, it is True.
 
     Example:
         ```python

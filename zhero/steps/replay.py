@@ -65,6 +65,7 @@ class Replay:
         self._new: set[CallId] = set()
         self._unclaimed = defaultdict[Series, dict[CallId, None]](dict)
         self._missing = dict.fromkeys(call for call, saved in self.saved.items() if must_be_reached(saved[-1]))
+        self._early_counts = Counter(call[:3] for call in self.saved if call.branch == EARLY)  # of the unclaimed ones
         self._by_branch = defaultdict[bytes, list[CallId]](list)
         self._first_sleeps = defaultdict[bytes, deque[CallId]](deque)
         self._later_names = defaultdict[str, set[str]](set)
@@ -99,9 +100,13 @@ class Replay:
     def claim_equal(self, request: Request, *, is_early: bool = False) -> CallId | None:
         """Claim a missing call of any branch that has the name and the arguments of a request."""
         with self._lock:
-            calls = self._unclaimed.get(self._series_of(request), ())  # The early ones come first.
-            call = next((it for it in calls if it in self._missing and self._has_module(it, request)), None)
-            return self._claim(call) if call is not None and (call.branch == EARLY) == is_early else None
+            series = self._series_of(request)
+            calls = self._unclaimed.get(series, ()) if not is_early or self._early_counts[series] else ()
+            for call in calls:
+                if call in self._missing and (call.branch == EARLY) == is_early and self._has_module(call, request):
+                    self._early_counts[series] -= is_early
+                    return self._claim(call)
+            return None
 
     def pair_sleeps(self, new: Iterable[CallId]) -> dict[CallId, CallId]:
         """Claim the saved forms of the sleeps with which some branches have begun, and return them by those sleeps.

@@ -34,7 +34,7 @@ from ..runtime.execution.context import CURRENT_STEP, RUNNING, RunningJob
 from ..runtime.execution.django_connections import is_caller_in_transaction, is_in_transaction
 from ..runtime.execution.lost_context import calling_scope, watch_threads
 from ..runtime.execution.slots import describe_job
-from ..runtime.execution.step_scope import SCOPE, Continuing, StepScope
+from ..runtime.execution.step_scope import SCOPE, Continuing, EarlyCall, StepScope
 from .asyncio_internals import is_in_finally
 from .branches import BRANCH, SETTLE_S, Branch, current_branch, settle
 from .mail import RunMail
@@ -81,7 +81,7 @@ class Call(NamedTuple):
         return not self.saved or self.saved[-1].outcome is EntryOutcome.WAITING
 
 
-_attach_lock, _early_lock = threading.Lock(), threading.Lock()
+_attach_lock = threading.Lock()
 
 
 def current_run(operation: str) -> Run | None:
@@ -106,8 +106,16 @@ def current_run(operation: str) -> Run | None:
     with _attach_lock:
         if scope.run is None:
             scope.run = Run(running, scope)
-            scope.run.take_early_calls()
     return cast("Run", scope.run)
+
+
+async def note_early_call(scope: StepScope, call: EarlyCall) -> None:
+    """Remember a call that has begun before the job had a record. Another branch may have begun one meanwhile."""
+    with _attach_lock:
+        if (run := cast("Run | None", scope.run)) is None:
+            scope.add_early_call(call)
+    if run is not None and not run.state.has_old_record and scope.main is not None:
+        await run.save_early_call(call)
 
 
 def run_for_wait(operation: str) -> Run:
@@ -159,17 +167,31 @@ class Run:
         self._is_cancelling = False
         self._settled_claim_count = 0
         self._receiving: dict[CallId, Call] = {}
+        for call in () if self.state.has_old_record else scope.early_calls:
+            self.state.defer(self._entry_of(call)._replace(is_sequential=True))
         watch_threads()
 
-    def take_early_calls(self) -> None:
-        """Implements `AttachedRun`."""
-        with _early_lock:
-            taken = [*(calls := self.state.scope.early_calls)]
-            del calls[: len(taken)]
-        for request, result, error in () if self.state.has_old_record else taken:
-            call = Call(self.replay.identify(request, EARLY), request.origin, 0, [])
-            outcome = EntryOutcome.RAISED if error else EntryOutcome.RETURNED
-            self.state.defer(call.entry(outcome, error or encode(result, "result"), until_ms=self.state.now_ms()))
+    def _entry_of(self, early: EarlyCall) -> RecordEntry:
+        call = Call(self.replay.identify(early.request, EARLY), early.request.origin, 0, [])
+        outcome = EntryOutcome.RAISED if early.error else EntryOutcome.RETURNED
+        return call.entry(outcome, early.error or encode(early.result, "result"), until_ms=self.state.now_ms())
+
+    async def save_early_call(self, call: EarlyCall) -> None:
+        """Save an early call that has ended after the first call of another branch, and so has a turn like a step."""
+        if call.error:
+            return self.state.defer(self._entry_of(call))
+        with self._order.calling(), self.state.busy():
+            await self.state.save(self._entry_of(call))
+            await self._order.await_gap()
+
+    async def replay_early_call(self, request: Request) -> RecordEntry | None:
+        """Return the saved outcome of an early call that equals a request, or None if there is none."""
+        if (call := self.replay.claim_equal(request, is_early=True)) is None:
+            return None
+        with self._order.calling(), self.state.busy():
+            await self._order.await_turn(call)
+        self._order.end_turn(call)
+        return self.replay.entries_of(call)[-1]
 
     def is_patched(self, name: str) -> bool:
         """Implements `patched`. A job that still has calls to replay has passed this place in an earlier run."""

@@ -122,3 +122,24 @@ async def test_outcomes_wait_for_a_branch_that_is_slower_than_in_the_first_run()
 
     await run_job(job)
     assert orders[:2] == orders[2:]
+
+
+async def test_restart_after_each_step_withholds_no_result_from_a_saga():
+    @zhero.step
+    async def refuse():
+        await asyncio.sleep(0.2)
+        raise ValueError
+
+    async def job():
+        async def reserve():
+            booked.append(await quote("hotel", 0))
+
+        booked = []
+        with pytest.raises(ValueError):  # noqa: PT011
+            await asyncio.gather(reserve(), refuse())
+        await zhero.sleep(DAY)
+        seen.append([*booked])
+
+    seen = []
+    await run_job(job, replay=True)
+    assert seen == [["hotel"]]

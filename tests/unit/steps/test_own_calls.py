@@ -9,6 +9,7 @@ import pytest
 
 import zhero
 from tests.support.steps import DAY, job_task, recording_step
+from zhero.steps import own_calls
 from zhero.steps.state import RunState
 from zhero.testing import TestNode
 
@@ -195,3 +196,29 @@ async def test_step_is_an_ordinary_call_in_a_shared_pool_that_a_running_job_has_
     with ThreadPoolExecutor(1) as pool:
         await run(job)
     assert effects == [0, 1, 2]
+
+
+@pytest.mark.parametrize("delay_s", [None, 0, 0.2])
+async def test_early_call_in_a_branch_keeps_its_place_among_the_outcomes(delay_s, monkeypatch):
+    async def submit(*args):
+        if delay_s is not None:  # as on a node whose backup must store the job
+            await asyncio.sleep(delay_s)
+        return await original(*args)
+
+    async def job():
+        async def mail():
+            await receipt.enqueue(7)
+            notes.append("mailed")
+
+        async def tool():
+            await recording_step([])([*notes])
+            notes.append("worked")
+
+        seen.append(notes := [])
+        await asyncio.gather(mail(), tool())
+        await zhero.sleep(DAY)
+
+    seen, original = [], own_calls.submit
+    monkeypatch.setattr(own_calls, "submit", submit)
+    await run(job_task(job))
+    assert (seen[0], effects) == (seen[1], [7])

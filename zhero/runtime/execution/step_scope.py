@@ -47,9 +47,6 @@ class EarlyCall(NamedTuple):
 
 
 class AttachedRun(Protocol):
-    def take_early_calls(self) -> None:
-        """Move the early calls of the scope to the entries that the run saves next."""
-
     @property
     def is_suspended(self) -> bool:
         """Whether the run is ending, so that a later run continues the job."""
@@ -97,8 +94,6 @@ class StepScope:
             self.early_calls.append(call)
         else:
             self.unrecorded = f"more than {EARLY_CALLS_MAX_COUNT} calls of `enqueue` or `send`"
-        if self.run is not None:  # Another branch has made the first step meanwhile.
-            self.run.take_early_calls()
 
 
 SCOPE: ContextVar[StepScope] = ContextVar("zhero_step_scope")
