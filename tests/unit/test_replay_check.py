@@ -276,7 +276,8 @@ async def test_cleanup_job_runs_no_step_of_its_finally_block(file):
         await job.cancel()
         assert (await node.export_jobs(file)).jobs == 1
     assert not check_replay(file, [version("parse")])
-    assert not check_replay(file, [version("reserve")])  # The cancellation is raised at the new call.
+    (failure,) = check_replay(file, [version("reserve")])
+    assert failure.error.startswith("StepChanged")
     assert calls == ["first"]
 
 
