@@ -7,7 +7,7 @@ from itertools import permutations
 from typing import get_args
 
 import pytest
-from hypothesis import assume, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
@@ -98,12 +98,15 @@ def contents(log: ShardLog) -> tuple[object, ...]:
     if not log.shard.jobs.is_live(JOB):
         return ()
     info, record = log.shard.info(JOB), log.shard.jobs.record(JOB)
-    checkpoint, letters = (b"", set()) if record is None else (record.checkpoint, {it.id for it in record.mailbox})
-    return info.params, checkpoint, letters, info.tries
+    # A letter that has met a finished copy of the job is in a parcel, which delivers it to the revived job.
+    holders = filter(None, map(log.shard.jobs.record, (JOB, *log.shard.jobs.mail.parcels)))
+    letters = {letter.id for holder in holders for letter in holder.mailbox}
+    return info.params, b"" if record is None else record.checkpoint, letters, info.tries
 
 
 @pytest.mark.slow
 @given(histories, histories, histories)
+@example(*[[(choice, b"x") for choice in choices] for choices in ((0, 0, 0, 7), (0, 0, 4, 0), (14,))])
 @search_settings(200)
 def test_concurrent_copies_merge_to_the_same_job_in_any_order(a_history, b_history, c_history) -> None:
     base = original()
