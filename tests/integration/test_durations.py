@@ -13,6 +13,8 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 import pytest
@@ -23,7 +25,7 @@ from tests.support.docstrings import definition_of as find_definition
 from tests.support.docstrings import exports_of, source_of
 from zhero import ConfigError, JobFailed, ParamsInvalid, TaskInvalid
 from zhero.tasks.template import definition_of
-from zhero.testing import TestNode
+from zhero.testing import TestNode, check_replay
 
 pytestmark = pytest.mark.anyio
 
@@ -250,6 +252,25 @@ async def connect(node: TestNode, text: str) -> object:
     return "timed out"
 
 
+async def replay_timeout(node: TestNode, text: str) -> object:
+    may_hang = False
+
+    @zhero.task(name="replayed")
+    async def replayed() -> None:
+        if may_hang:
+            await asyncio.Event().wait()
+        await zhero.sleep("1d")
+
+    with TemporaryDirectory() as folder:
+        async with TestNode([replayed]) as own:
+            await own.enqueue(replayed)
+            await own.advance()
+            await own.export_jobs(file := Path(folder, "jobs.jsonl"))
+        may_hang = True
+        (failure,) = check_replay(file, [replayed], timeout=text)
+    return "timed out" if "JobTimedOut" in failure.error else failure.error
+
+
 def in_thread(method: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     return partial(asyncio.to_thread, method)
 
@@ -348,6 +369,7 @@ PLACES = {
     "Node.aclose(drain_timeout)": drain(TestNode.aclose),
     "Node.stop(drain_timeout)": drain(in_thread(TestNode.stop)),
     "serve(drain_timeout)": drain(serve_until_signal),
+    "check_replay(timeout)": wait(replay_timeout),
     "TestNode.advance(seconds)": advance(TestNode.advance),
     "TestNode.advance_sync(seconds)": advance(in_thread(TestNode.advance_sync)),
     "TestNode.advance(timeout)": advance_timeout(TestNode.advance),
