@@ -72,6 +72,12 @@ async def run(task, **params):
 async def enqueue_unique(key):
     return (await hub.enqueue("unique", {"key": key}, run_in=3600)).id
 
+async def enqueue_together(prefix):
+    # Enqueue jobs with custom ids and unique jobs in merged calls, and return their ids.
+    calls = [hub.enqueue("note", id=f"{prefix} {number}") for number in range(20)]
+    calls += [hub.enqueue("unique", {"key": f"{prefix} {number}"}, run_in=3600) for number in range(20)]
+    return [job.id for job in await asyncio.gather(*calls)]
+
 async def start_flow(first, second):
     flow = zhero.Flow("flow", result_ttl=3600).on(hub)
     words = flow.map("note", text=flow.add(first, value=["flow a", "flow b"]))
@@ -189,6 +195,13 @@ def test_duplicates_are_recognized(cluster: Cluster) -> None:
     assert others == [first] * 3
 
 
+def test_jobs_of_a_merged_call_keep_their_custom_ids(cluster: Cluster) -> None:
+    for number, caller in enumerate(cluster.callers):
+        ids = caller(f"enqueue_together('own{number}')")[:20]
+        caller.wait_until(f"len(runs('own{number}')) >= 20")
+        assert sorted(caller(f"runs('own{number}')")) == sorted(ids)
+
+
 def test_workflow_has_steps_on_both_nodes(cluster: Cluster) -> None:
     for starter, reader in zip(cluster.callers, reversed(cluster.callers), strict=True):
         flow = starter("start_flow('echo_first', 'echo_second')")
@@ -296,7 +309,7 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         first("hub.plan('often', 'note', frequency='20ms', times=3)")
         flow = first("start_flow('echo_second', 'echo_second')")
         first(f"len(await hub.enqueue_many('note', [{{'text': f'job {{n}}'}} for n in range({count})]))")
-        unique = first("enqueue_unique(1)")
+        unique, together = first("enqueue_unique(1)"), first("enqueue_together('own')")
         durable = first("(await hub.enqueue('resumed', {'first': 1})).id")
         first.wait_until(f"is_suspended({durable!r})")
         first.wait_until("is_settled()")
@@ -309,6 +322,8 @@ def test_other_release_continues_the_work_of_the_owner(tmp_path: Path, order: st
         assert len(second("runs('often')")) == 3
         assert second("plans()") == before
         assert second("enqueue_unique(1)") == unique
+        assert second("enqueue_together('own')") == together
+        assert sorted(second("runs('own')")) == sorted(together[:20])
         second(f"approval.send({durable!r}, 2, hub=hub)")
         assert second(f"[await hub.result({durable!r}), runs('step')]") == [[2, 4], ["step 1", "step 2"]]
     assert "Traceback" not in deployment.log.read_text()

@@ -50,7 +50,7 @@ class ExportedJob(NamedTuple):
         """A key that sorts jobs in the order in which they become ready, and failed jobs from oldest to newest."""
         record, step = self.record, self.record.header.step
         at_ms = record.ended_at_ms or record.due_at_ms or record.enqueued_at_ms
-        return at_ms, self.origin[1] if self.origin else 0, step.number if step else 0, record.job
+        return at_ms, self.origin[1] if self.origin else 0, step.number if step else record.row, record.job
 
 
 class ExportedSchedule(NamedTuple):
@@ -165,6 +165,7 @@ def _portable(record: JobRecord) -> JobRecord:
         superseded_by=record.superseded_by,
         aliases=record.aliases,
         mailbox=record.mailbox,
+        row=record.row,
         # A run that the export cuts off continues like one whose worker has died.
         never_expires=bool(record.header.expires_ms) and (record.never_expires or record.state in _ON_WORKER),
     )

@@ -274,7 +274,11 @@ class _Reader:
         elif isinstance(line, _JobLine):
             _require(line.id not in contents.jobs, "an earlier line has the same id")
             record = self._record(line)
-            contents.jobs[line.id] = ExportedJob(record, line.origin)
+            job, previous = ExportedJob(record, line.origin), next(reversed(contents.jobs.values()), None)
+            # Only the order of the lines shows that of the custom ids which one entry has enqueued.
+            if record.header.key and previous is not None and previous.order[:2] == job.order[:2]:
+                record.row = previous.record.row + (line.id < previous.record.job)
+            contents.jobs[line.id] = job
             self._unchecked.append((self.number, record))
         elif isinstance(line, _ScheduleLine):
             timing = line.task, line.frequency_ms, line.fixed_rate, line.number, line.due_at_ms

@@ -24,6 +24,7 @@ from zhero.codec import frames as wire
 from zhero.codec.encodings import RUN_MAX_COUNT
 from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
+from zhero.core.schema.columns import Columns
 from zhero.core.schema.constraints import LimitHistory, LimitPause, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from zhero.core.schema.entries import (
     Adopted,
@@ -271,7 +272,10 @@ HEADER = Header(
 )
 SHARD_ID = ShardId("delayed", PEER, 7)
 RUN = Run(JOB, HEADER, b"\x80", 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
-BATCH = AssignmentBatch([(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28")
+COLUMNS = Columns(["a", "b"], [b"\x01", b"\x02"], [(), (("tenant", "acme"),)], [1_000, 2_000], [0, -5])
+BATCH = AssignmentBatch(
+    [(JOB, b"\x80"), (JobId(8), b"")], HEADER, 2, 1, 3, 1_800_000_000_100, 12, b"\x28", columns=COLUMNS
+)
 REPORT = RunReport(JOB, 2, Disposition.RETRY, Outcome(Status.FAILED, b"", FAILURE), 5_000, True)
 LETTER = Letter(
     LetterKind.QUEUED, JobId(3), "added", "a", b"\x01", None, 5, 2, start=NewJob(HEADER, b"\x80", 1), at_us=8, index=4
@@ -506,7 +510,7 @@ MESSAGES: list[Message] = [
     JobsInLine([JOB], True),
 ]
 ENTRIES: list[Entry] = [
-    Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True),
+    Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True, columns=COLUMNS),
     Due([JOB]),
     Assigned([JOB], PEER),
     Unassigned([JOB]),

@@ -9,6 +9,7 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
+from itertools import groupby
 from typing import NamedTuple
 
 from ..codec import Codec
@@ -18,9 +19,10 @@ from ..jobs.unique import can_run, is_newer, is_void
 from ..limits import DURATION_MAX_MS
 from ..rules.policies import shape_of
 from ..rules.search import is_suspension
+from ..schema.columns import Columns
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.continuations import CONTINUATION_HEADER, with_continuation
-from ..schema.entries import Entry, Put, Replaced
+from ..schema.entries import Put, Replaced
 from ..schema.idempotency import salted
 from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
@@ -32,30 +34,47 @@ CLOCK_SKEW_MAX_MS = 60_000
 """How far in the future the time of a call may lie. A later time is from a wrong clock, and makes no call outdated."""
 
 
+class UniqueJob(NamedTuple):
+    """A new job that is not a duplicate. `UniqueKey` describes `key` and `called_at_ms`."""
+
+    params: bytes
+    key: bytes
+    called_at_ms: int
+
+
 class Deduplication(NamedTuple):
     """The result of deduplicating a batch of new jobs.
 
     Attributes:
+        header: The header of the new jobs. Its deduplication key lacks the values of `UniqueJob`.
         jobs: For each requested job, in order: its own id, or the id of the existing job that it duplicates.
-        puts: The jobs that are not duplicates, with their headers.
+        puts: The jobs that are not duplicates.
         replaced: The entries that give existing jobs new arguments and options.
         successors: The older jobs that the call supersedes, and the requested ids that become aliases. Each is paired
             with the job that takes its place.
     """
 
+    header: Header
     jobs: list[JobId]
-    puts: dict[JobId, tuple[Header, bytes]]
+    puts: dict[JobId, UniqueJob]
     replaced: dict[JobId, Replaced]
     successors: list[tuple[JobId, JobId]]
 
-    def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
-        """Return the log entries that update the existing jobs and then add the new jobs as one atomic batch."""
-        last = len(self.puts) - 1
-        puts = [
-            Put(header, [(job, params)], now_ms, due_at_ms, keyed, number < last)
-            for number, (job, (header, params)) in enumerate(self.puts.items())
-        ]
-        return [*self.replaced.values(), *puts]
+    def header_with(self, key: bytes, called_at_ms: int) -> Header:
+        assert self.header.unique is not None
+        return self.header.with_unique(replace(self.header.unique, key=key, called_at_ms=called_at_ms))
+
+    def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Put]:
+        """Return the log entries that add the new jobs as one atomic batch."""
+        puts: list[Put] = []
+        for called_at_ms, group in groupby(self.puts.items(), lambda item: item[1].called_at_ms):
+            new = dict(group)
+            jobs, keys = [(job, it.params) for job, it in new.items()], [it.key for it in new.values()]
+            header, columns = self.header_with(keys[0], called_at_ms), Columns(unique=keys) if keys[1:] else None
+            puts.append(Put(header, jobs, now_ms, due_at_ms, keyed, more=True, columns=columns))
+        if puts:
+            puts[-1].more = False
+        return puts
 
     def answer(self, requested: list[tuple[JobId, bytes]]) -> Accepted:
         """Return the `Accepted` answer to the enqueue call, with one job id for each requested job.
@@ -105,16 +124,15 @@ class _Batch:
     ) -> None:
         if rule.per_ms > header.result_ttl_ms:
             header = replace(header, result_ttl_ms=rule.per_ms)
-        self.result = Deduplication([], {}, {}, [])
+        shape = shape_of(call.task, shard.queue.policies)
+        hashed = rule_hash(rule, shape) if call.unique is None else CALLERS_RULE
+        unique = UniqueKey(b"", rule.per_ms, rule.then == "again", hashed)
+        self.result = Deduplication(header.with_unique(unique), [], {}, {}, [])
         self._shard = shard
-        self._header = header
         self._rule = rule
         self._call = call
         self._now_ms = now_ms
         self._wall_offset_ms = wall_offset_ms
-        self._rule_hash = (
-            rule_hash(rule, shape_of(call.task, shard.queue.policies)) if call.unique is None else CALLERS_RULE
-        )
         self._by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
         # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
         self._is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
@@ -135,7 +153,7 @@ class _Batch:
         if rule.replaces:
             self._replace(job, params, key, existing)
         elif existing is None:
-            self.result.puts[job] = self._header_with(key, called_at_ms=0), params
+            self.result.puts[job] = UniqueJob(params, key, 0)
         if target != job and self._call.is_id_exposed:
             self.result.successors.append((job, target))
         self._by_key[key] = target
@@ -165,13 +183,14 @@ class _Batch:
     def _replace(self, requested: JobId, params: bytes, key: bytes, existing: JobId | None) -> None:
         """Give the latest arguments for `key` to `existing`, or else to the new job `requested`."""
         shard, now_ms, result, target = self._shard, self._now_ms, self.result, existing or requested
-        header = self._header_with(key, self._called_at_ms(key, existing))
+        called_at_ms = self._called_at_ms(key, existing)
+        header = result.header_with(key, called_at_ms)
         if key not in self._by_key and not self._is_expired:
             enqueued_at_ms = now_ms if existing is None else shard.jobs.record_of(existing).enqueued_at_ms
             successor = JobRecord(target, header, params, enqueued_at_ms, JobState.READY)
             result.successors.extend((older.job, target) for older in _superseded_now(shard, key, successor, now_ms))
         if existing is None or existing in result.puts:
-            result.puts[target] = header, params
+            result.puts[target] = UniqueJob(params, key, called_at_ms)
         else:
             result.replaced[existing] = self._replacement(existing, params, salted(header, requested))
 
@@ -188,12 +207,6 @@ class _Batch:
         stored = None if existing is None else shard.jobs.record(existing)
         must_be_newer = stored is None or stored.params_version.epoch != shard.epoch
         return max(self._now_ms + self._wall_offset_ms, latest_ms + 1 if must_be_newer else latest_ms)
-
-    def _header_with(self, key: bytes, called_at_ms: int) -> Header:
-        rule = self._rule
-        return self._header.with_unique(
-            UniqueKey(key, rule.per_ms, rule.then == "again", self._rule_hash, called_at_ms)
-        )
 
     def _replacement(self, job: JobId, params: bytes, header: Header) -> Replaced:
         """Return the entry that gives a waiting job of the shard this call's arguments, options and due time."""

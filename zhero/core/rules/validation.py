@@ -44,6 +44,7 @@ from ..limits import (
     VERSION_MAX,
 )
 from ..schema.batching import BATCH_SIZE_MAX, BATCH_WAIT_MAX_MS
+from ..schema.columns import Columns
 from ..schema.constraints import LimitHistory, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
 from ..schema.entries import (
     Assigned,
@@ -70,6 +71,7 @@ from ..schema.losses import ShardLoss
 from ..schema.mail import Letter, LetterKind
 from ..schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..schema.overrides import LimitOverride
+from ..schema.payloads import carried_size
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
 from ..schema.records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
 from ..schema.stored_as_jobs import RESTORE_TASK
@@ -200,6 +202,17 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
     )
 
 
+def _are_valid_columns(columns: Columns, shared: Header, count: int) -> bool:
+    """Return whether the columns fit `count` jobs, and have only values that `is_valid_header` accepts."""
+    return (
+        columns.fit(shared, count)
+        and max(map(len, columns.unique), default=0) <= UNIQUE_KEY_MAX_BYTES
+        and max(map(carried_size, columns.carried), default=0) <= CARRIED_MAX_BYTES + ADDED_HEADERS_MAX_BYTES
+        and all(-1 <= expires_ms <= DURATION_MAX_MS for expires_ms in columns.expires_ms)
+        and all(map(_is_timestamp, columns.due_after_ms))
+    )
+
+
 def _are_valid_sensitive_names(names: Sequence[str]) -> bool:
     return len(names) <= SENSITIVE_MAX_COUNT and sum(map(len, names)) <= SENSITIVE_MAX_LENGTH
 
@@ -316,6 +329,8 @@ def is_valid_entry(entry: Entry) -> bool:
     """
     match entry:
         case Put():
+            if entry.columns is not None and not _are_valid_columns(entry.columns, entry.header, len(entry.jobs)):
+                return False
             has_valid_origin = entry.log_id >= 0 and entry.is_series * len(entry.jobs) <= entry.position < 1 << 48
             has_valid_mail = not entry.mailbox.size or all(map(is_valid_letter, entry.mailbox))
             return is_valid_header(entry.header) and _is_name(entry.header.task) and has_valid_origin and has_valid_mail
@@ -553,6 +568,7 @@ def _is_valid_record(record: JobRecord) -> bool:
         record.attempt,
         record.tries,
         record.crash_count,
+        record.row,
         *record.params_version,
         *record.progress_version,
         *record.checkpoint_version,

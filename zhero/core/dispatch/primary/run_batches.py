@@ -2,11 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import groupby
+from operator import attrgetter
 
 from ...jobs.crashes import runs_alone
 from ...jobs.shard import Shard
 from ...rules.policies import limits_of
 from ...schema.batching import Batching
+from ...schema.columns import columns_of, shared_part
 from ...schema.ids import JobId
 from ...schema.messages import AssignmentBatch
 from ...schema.payloads import params_bytes
@@ -15,6 +18,7 @@ from ...schema.values import TaskSpec
 
 MESSAGE_MAX_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""
+_run_values = attrgetter(*[it for it in AssignmentBatch.__match_args__ if it not in ("jobs", "header")])
 
 
 def batch_runs(shard: Shard, jobs: list[JobId], specs: Mapping[str, TaskSpec], now_ms: int) -> list[AssignmentBatch]:
@@ -90,6 +94,18 @@ def _batching(
     has_rate = any(limit.starts for limit in limits)
     due_at_ms = now_ms if has_rate else min(now_ms, max(job.due_at_ms, job.enqueued_at_ms))
     return Batching(spec.batch_size, full_count, spec.batch_wait_ms, due_at_ms, now_ms, has_rate, full_limits)
+
+
+def join_batches(batches: list[AssignmentBatch]) -> list[AssignmentBatch]:
+    """Join the consecutive batches whose jobs differ only in the values that `Columns` can hold."""
+    joined: list[AssignmentBatch] = []
+    for _, group in groupby(batches, lambda batch: (_run_values(batch), shared_part(batch.header))):
+        first, *others = alike = [*group]
+        if others:
+            columns = columns_of([batch.header for batch in alike for _ in batch.jobs])
+            first = replace(first, jobs=[job for batch in alike for job in batch.jobs], columns=columns)
+        joined.append(first)
+    return joined
 
 
 def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:

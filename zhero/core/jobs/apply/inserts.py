@@ -1,11 +1,12 @@
 """The log entries that add jobs to a shard, and those that change the schedules which create jobs."""
 
+from collections.abc import Collection
 from dataclasses import replace
 
 from ...limits import UNPACKED_BYTES
 from ...schema.cleanups import inherits_turn
 from ...schema.entries import BroadcastStarted, Put, ScheduleAdvanced, ScheduleSet, ScheduleStopped
-from ...schema.ids import child_job_id
+from ...schema.ids import JobId, child_job_id
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import BroadcastState, JobRecord
 from ...schema.stored_as_jobs import MESSAGE_TASK, RESTORE_TASK, SCHEDULE_TASK
@@ -39,17 +40,14 @@ def _insert(shard: ShardParts, entry: Put) -> None:
     if entry.log_id:
         shard.lineage.record_put(entry, entry.position or shard.last_index)
     # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
-    if header.is_unshared or entry.mailbox.size or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
+    is_large = entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES
+    if header.is_unshared or entry.columns or entry.mailbox.size or is_large:
         _insert_records(shard, entry)
         return
     prefix = shard.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
     table = shard.jobs.delayed if due_at_ms else shard.jobs.ready
     new = dict(entry.jobs)
-    if len(new) < len(entry.jobs):
-        raise shard.jobs.bug(f"a job id appears twice in {entry}")
-    if not shard.jobs.contains_none(new):
-        for job in new:
-            shard.jobs.require_transition(job, entry)
+    _require_new(shard, entry, new)
     for job, params in entry.jobs:
         table[job] = prefix + params
     if shard.jobs.external_ids is not None:
@@ -73,45 +71,67 @@ def _insert_records(shard: ShardParts, entry: Put) -> None:
     """
     # Other jobs are stored as bytes that refer to the shard's table of headers. That table never shrinks, so a
     # header that is used only once must not be added to it.
-    due_at_ms = entry.due_at_ms
-    state = queued_state(entry.header, due_at_ms)
-    for job, params in entry.jobs:
-        if job in shard.jobs:
-            shard.jobs.require_transition(job, entry)
-        record = JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms)
-        record.mailbox, record.checkpoint = entry.mailbox, entry.checkpoint
-        add_record(shard, record)
-        if entry.keyed:
-            shard.jobs.keyed.add(job)
+    at_ms, due_at_ms, jobs = entry.at_ms, entry.due_at_ms, [job for job, _ in entry.jobs]
+    state, headers = queued_state(entry.header, due_at_ms), entry.headers()
+    _require_new(shard, entry, dict.fromkeys(jobs))
+    for row, ((job, params), header) in enumerate(zip(entry.jobs, headers, strict=True)):
+        record = JobRecord(job, header, params, at_ms, state)
+        record.due_at_ms, record.mailbox, record.checkpoint = due_at_ms, entry.mailbox, entry.checkpoint
+        record.row = row if header.key else 0
+        _index(shard, record)
+    if state is JobState.READY:
+        own_headers = entry.columns and dict(zip(jobs, headers, strict=True))
+        shard.queue.enqueue_ready(entry.header, jobs, front=_goes_first(entry.header), own_headers=own_headers)
+    if entry.keyed:
+        shard.jobs.keyed.update(jobs)
     if entry.keyed and entry.mailbox.size:
         add_receipts(shard, entry.mailbox, entry.at_ms)
     shard.queue.prune_if_needed()
 
 
+def _require_new(shard: ShardParts, entry: Put, jobs: Collection[JobId]) -> None:
+    """Raise `Bug` unless the distinct ids `jobs` are all jobs of `entry`, and the shard has none of them."""
+    if len(jobs) < len(entry.jobs):
+        raise shard.jobs.bug(f"a job id appears twice in {entry}")
+    if not shard.jobs.contains_none(jobs):
+        for job in jobs:
+            shard.jobs.require_transition(job, entry)
+
+
 def add_record(shard: ShardParts, record: JobRecord) -> None:
+    _index(shard, record)
+    if record.state is JobState.READY:
+        front = not record.attempt and _goes_first(record.header)
+        shard.queue.enqueue_ready(record.header, [record.job], record.target, front=front)
+
+
+def _goes_first(header: Header) -> bool:
+    # The limiter sorts the jobs at the front of a lane by age, which would move a cleanup job to the back again.
+    return inherits_turn(header) and not header.limits
+
+
+def _index(shard: ShardParts, record: JobRecord) -> None:
+    """Store a job in every part of the shard that needs it, except the queues of ready jobs."""
+    header, queue = record.header, shard.queue
     shard.jobs.add_record(record)
-    if record.header.task == SCHEDULE_TASK:
+    if header.task == SCHEDULE_TASK:
         shard.dynamic_schedules.add(record)
-    elif record.header.task == RESTORE_TASK:
+    elif header.task == RESTORE_TASK:
         shard.restores.add_row(record)
     shard.unique.add(record)
-    shard.queue.withdraw_blocked(record)
-    shard.steps.update(record)
+    if header.step is not None:
+        shard.steps.update(record)
     if record.worker is not None:
         shard.jobs.assign_to(record, record.worker)
-    takes_turn = not record.attempt and inherits_turn(record.header)
-    if shard.queue.limiter is not None and (
-        record.worker is not None or record.attempt or takes_turn or shard.jobs.is_held_in_line(record.job)
-    ):
-        shard.queue.limiter.adopt(record.job)
-    if record.state is JobState.READY:
-        # The limiter sorts the jobs at the front of a lane by age, which would move a cleanup job to the back again.
-        front = takes_turn and not record.header.limits
-        shard.queue.enqueue_ready(record.header, [record.job], record.target, front=front)
-    elif record.state is JobState.DELAYED:
-        shard.queue.due.push(record.due_at_ms, record.job)
+    if queue.limiter is not None:
+        queue.withdraw_blocked(record)
+        has_turn = record.worker is not None or record.attempt or inherits_turn(header)
+        if has_turn or shard.jobs.is_held_in_line(record.job):
+            queue.limiter.adopt(record.job)
+    if record.state is JobState.DELAYED:
+        queue.due.push(record.due_at_ms, record.job)
     if shard.name == "own" or record.is_transferring:
-        shard.queue.note_if_misplaced(record)
+        queue.note_if_misplaced(record)
 
 
 def apply_broadcast(shard: ShardParts, entry: BroadcastStarted) -> None:
