@@ -28,8 +28,9 @@ async def record(n: int) -> tuple[int, str]:
     return n, TENANT.get()
 
 
-@pytest.fixture(autouse=True)
-def project(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True, params=["auto", "process"])
+def project(request, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZHERO_DURABILITY", request.param)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
     runs.clear()
@@ -100,8 +101,8 @@ async def test_thread_fills_the_queue_as_far_as_the_engine_would():
                 return count
 
     counts = []
-    for data_dir in ("none", "auto"):
-        async with zhero.Node([record], data_dir=data_dir, max_jobs=500, drain_timeout=0) as node:
+    for settings in ({"durability": "memory"}, {"data_dir": "auto"}):
+        async with zhero.Node([record], **settings, max_jobs=500, drain_timeout=0) as node:
             await warm_up(node)
             counts.append(await asyncio.to_thread(fill))
     assert counts[0] == counts[1] < 500
@@ -130,14 +131,14 @@ async def test_event_loop_stops_writing_to_a_slow_disk(node, monkeypatch):
     writes, pwrite = [], os.pwrite
 
     def slow(*arguments):
-        writes.append(arguments)
+        writes.append(threading.current_thread())
         time.sleep(0.5)
         return pwrite(*arguments)
 
     monkeypatch.setattr(os, "pwrite", slow)
     for n in range(5):
         await (await record.enqueue(n)).result()
-    assert len(writes) <= 1
+    assert writes.count(threading.current_thread()) <= 1
 
 
 async def test_job_whose_write_fails_runs_once(node, monkeypatch):

@@ -132,6 +132,23 @@ LINES: dict[str, LineMutation] = {
         "backup.acked_index = log.last_index",
         "far",
     ),
+    "a change is confirmed before it is synced": LineMutation(
+        "P1", "replication.log", "if synced_index is None or synced_index >= index:", "if True:", "power cuts"
+    ),
+    "a backup on the same host replaces the sync": LineMutation(
+        "P1",
+        "replication.ranking",
+        "return any(one and other and one != other for one, other in pairs)",
+        "return True",
+        "power cuts",
+    ),
+    "the intake is removed before the journal is synced": LineMutation(
+        "P1",
+        "api.intake",
+        "stored_index = log.journaled_index if log.synced_index is None else log.synced_index",
+        "stored_index = log.journaled_index",
+        "power cuts with an intake",
+    ),
     "a recovery ignores the intake": LineMutation(
         "P1", "recovery", "unread += unread_records(contents, segment)", "pass", "intake"
     ),

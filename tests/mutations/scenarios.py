@@ -89,6 +89,9 @@ SPLITS = Scenario(nodes=3, hosts=3, profile="fast", faults={"split": 3_000})
 SILENT_BACKUP = Scenario(nodes=2, hosts=2, profile="wan", faults={"split": 4_000})
 """Partitions between two nodes that declare each other dead so late that an enqueue times out first."""
 
+ONE_HOST = Scenario(nodes=2, hosts=1, profile="fast")
+POWER_CUTS = DiskScenario(outages={"power cut": 2_500})
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -117,6 +120,8 @@ SCENARIOS = {
     "killing": replace(DEATHS, faults={}),
     "shared": CALM,
     "intake": replace(DEATHS, faults={"crash": 2_000}),
+    "power cuts": ONE_HOST,
+    "power cuts with an intake": ONE_HOST,
     "stopping": STOPS,
     "deaths in parts": DEATHS,
     "unreplicated": SILENT_BACKUP,
@@ -136,6 +141,8 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "killing": ("steps", "killers"),
     "shared": ("shared",),
     "intake": ("shared",),
+    "power cuts": ("syncs",),
+    "power cuts with an intake": ("syncs", "shared"),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
@@ -147,6 +154,8 @@ DISKS = {
     "zones": DiskScenario(share=0.6),
     "shared": DiskScenario(share=0.8),
     "intake": DiskScenario(share=1.0),
+    "power cuts": POWER_CUTS,
+    "power cuts with an intake": POWER_CUTS,
 }
 """The disks of the scenarios that have some."""
 

@@ -246,6 +246,7 @@ class Components:
             self.moves.sources_of,
             lambda: self.placement.imports.has_unmerged_chunks,
             is_enabled=is_enabled,
+            requests_syncs=self.limits.requests_syncs,
         )
 
     def _create_admission(self) -> None:

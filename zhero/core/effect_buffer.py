@@ -21,6 +21,7 @@ from .schema.effects import (
     SendToEndpoint,
     Start,
     Stop,
+    Sync,
 )
 from .schema.events import EngineEvent
 from .schema.ids import JobId
@@ -120,7 +121,7 @@ class EffectBuffer:
     def emit(self, event: EngineEvent) -> None:
         self._effects.append(Emit(event))
 
-    def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist) -> None:
+    def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist | Sync) -> None:
         """Add an action for the runtime to perform, such as sending a frame or writing to the journal."""
         self._effects.append(effect)
 

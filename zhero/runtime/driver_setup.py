@@ -77,7 +77,7 @@ class DriverSetup:
 
 
 def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
-    """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
+    """Open the journal in `folder`. `durability` is the setting of that name."""
     try:
         from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
     except ModuleNotFoundError as error:

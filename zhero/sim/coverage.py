@@ -195,6 +195,7 @@ ADDED_SITUATIONS = {
     "expiry": ("job expired", "retry expired", "job started by its deadline"),
     "handlers": ("failure handler enqueued",),
     "batching": ("work postponed under steady load", "assignment without arguments"),
+    "syncs": ("sync requested", "unconfirmed writes lost"),
     "shared": (
         "job accepted locally",
         "job recovered from the intake",

@@ -41,6 +41,7 @@ Feature = Literal[
     "items",
     "messages",
     "children",
+    "syncs",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -63,12 +64,13 @@ ADDED_FEATURES: tuple[Feature, ...] = (
     "overrides",
     "items",
     *MAIL_FEATURES,
+    "syncs",
 )
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
 """The probability that a seed with other features also uses one of `ADDED_FEATURES`."""
 _SHARED_PROBABILITY = 0.5
-"""The further probability that nodes with disks share their data directory, which is the default on one host."""
+"""The further probability that nodes with disks use "shared", and likewise "syncs". Both are zhero's defaults."""
 _MODEL_PROBABILITY = 0.5
 """The probability that a single node without a disk uses no feature, so that the model can check every step."""
 
@@ -197,6 +199,8 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
         features.extend(item for item in ADDED_FEATURES if Random(f"{item} of {seed}").random() < _ADDED_PROBABILITY)
     if has_disks and Random(f"shared directory of {seed}").random() < _SHARED_PROBABILITY:
         features.append("shared")
+    if has_disks and Random(f"default durability of {seed}").random() < _SHARED_PROBABILITY:
+        features.append("syncs")
     if scenario.hosts > 1 and Random(f"use of zones of {seed}").random() < _ZONES_PROBABILITY:
         features.append("zones")
     if scenario.idle or (scenario.nodes == 1 and not has_disks and rng.random() < _MODEL_PROBABILITY):
@@ -204,5 +208,5 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
     # Only a node with a journal can return with old state. In majority mode, replaced nodes would cost the majority.
     allows_absences = has_disks and not is_majority and scenario.nodes <= ABSENCE_MAX_NODES
     is_one_host = has_disks and scenario.nodes > 1 and not {"zones", "absences"} & {*features}
-    allowed = {"absences": allows_absences, "shared": is_one_host}
+    allowed = {"absences": allows_absences, "shared": is_one_host, "syncs": has_disks}
     return tuple(feature for feature in features if allowed.get(feature, True))

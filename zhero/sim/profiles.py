@@ -38,6 +38,7 @@ _OUTAGES = ("blackout", "power cut", "power cut of a host", "slow disk", "full d
 _FEATURE_PROBABILITIES: dict[Feature, float] = {
     "steps": 0.5,
     "shared": 0.5,
+    "syncs": 0.6,
     "limits": 0.4,
     "deploys": 0.3,
     "messages": 0.5,
@@ -82,7 +83,7 @@ def _draw_features(seed: int, *, has_disks: bool) -> list[Feature]:
     return [
         feature
         for feature, probability in _FEATURE_PROBABILITIES.items()
-        if Random(f"{feature} of {seed}").random() < probability and (has_disks or feature != "shared")
+        if Random(f"{feature} of {seed}").random() < probability and (has_disks or feature not in ("shared", "syncs"))
     ]
 
 

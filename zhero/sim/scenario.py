@@ -5,7 +5,7 @@ and would stay hidden if every simulation injected every kind. Some scenarios ha
 healthy cluster stays healthy.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Literal
 
@@ -177,6 +177,10 @@ class DiskScenario:
     levels: tuple[DurabilityLevel, ...] = ("process",)
     outages: dict[str, int] = field(default_factory=dict[str, int])
     restart_probability: float = 1.0
+
+    def with_syncs(self) -> DiskScenario:
+        """Return this scenario with the level "auto" in place of "process"."""
+        return replace(self, levels=tuple(["auto" if level == "process" else level for level in self.levels]))
 
     @classmethod
     def draw(cls, rng: Random, *, calm: bool) -> DiskScenario:

@@ -122,6 +122,8 @@ class Simulation:
             features = draw_features(seed, scenario, has_disks=has_disks, is_majority=is_majority)
         wanted = () if scenario.idle else (*(features or ()), *required_features)
         self.features: tuple[Feature, ...] = tuple(feature for feature in ALL_FEATURES if feature in wanted)
+        if self.disks is not None and "syncs" in self.features:
+            self.disks = self.disks.with_syncs()
         # Nodes in different zones never share a directory.
         may_share = self.disks is not None and "zones" not in self.features
         self.shares_directory = may_share and "shared" in self.features
@@ -300,6 +302,9 @@ class Simulation:
             return self.cluster_checker.jobs_count()
         return sum(len(node.job_model.state.jobs) for node in self.nodes)
 
+    def machine_of(self, address: SimAddress) -> int:
+        return 1 if self.shares_directory else address.host + 1
+
     def start_at(self, address: SimAddress, *, is_recovery_node: bool = False) -> SimNode:
         """Start a new process at an address and return it. A recovery node has no tasks, workers or callers."""
         rng, scenario = self.rng, self.scenario
@@ -323,6 +328,7 @@ class Simulation:
             pools=address.pools,
             shared_host=address.shared_host,
             durable_disk=address.durable_disk,
+            machine_id=self.machine_of(address),
             # A node learns of an older local node only through the discovery directory.
             has_older_node=is_recovery_node
             or (

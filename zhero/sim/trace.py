@@ -27,6 +27,7 @@ from ..core.schema.effects import (
     SendToEndpoint,
     Start,
     Stop,
+    Sync,
 )
 from ..core.schema.entries import Entry
 from ..core.schema.events import (
@@ -182,6 +183,8 @@ def _format_effect(effect: Effect, max_items: int) -> Iterator[str]:
         yield f"← stop {format_job_id(effect.job)}"
     elif isinstance(effect, Persist):
         yield f"← persist {effect.ticket}: {format_value(effect.ops, max_items)}"
+    elif isinstance(effect, Sync):
+        yield f"← sync {effect.ticket}"
     elif isinstance(effect, Preload):
         yield f"← preload {effect.ticket} to {format_value(effect.to)}"
     else:

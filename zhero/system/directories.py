@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from .files import private_opener
+from .files import private_opener, sync_open_directory
 
 
 def user_label() -> str:
@@ -62,6 +62,11 @@ class OpenDirectory:
     def rename(self, name: str, target: str) -> None:
         descriptor = self._descriptor
         os.rename(self._prefix + name, self._prefix + target, src_dir_fd=descriptor, dst_dir_fd=descriptor)
+
+    def sync(self) -> None:
+        """Sync the entries like `sync_directory`."""
+        if self._descriptor is not None:
+            sync_open_directory(self._descriptor)
 
     def remove(self, name: str) -> None:
         os.unlink(self._prefix + name, dir_fd=self._descriptor)

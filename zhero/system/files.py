@@ -36,10 +36,21 @@ else:
 
     _BINARY = 0
     _UNTRUSTED = os.O_NOFOLLOW | os.O_NONBLOCK
-    _SYNCABLE = os.O_RDONLY
+    _SYNCABLE = os.O_RDONLY | os.O_NONBLOCK
 
     def _when_unused[T](operation: Callable[[], T]) -> T:
         return operation()
+
+
+class Descriptor:
+    """A file descriptor that stays open for as long as any thread refers to it."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __del__(self, close: Callable[[int], None] = os.close) -> None:
+        with contextlib.suppress(OSError):  # A forked child may have closed it.
+            close(self.number)
 
 
 def private_opener(path: str | Path, flags: int) -> int:
@@ -90,6 +101,14 @@ def sync_file(descriptor: int) -> None:
                 raise
 
 
+def sync_data(descriptor: int) -> None:
+    """Like `sync_file`, but leave out the file's times. If the file has not grown, that saves a second write."""
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
 def sync_together(paths: Sequence[str | Path]) -> None:
     """Send the contents of closed files to the drive. Call `sync_directory` next, which also flushes its cache."""
     descriptors: list[int] = []
@@ -115,15 +134,23 @@ def sync_directory(folder: Path) -> None:
     """
     try:
         descriptor = os.open(folder, os.O_RDONLY)
-    except OSError:  # Windows cannot open directories
+    except OSError as error:  # Windows cannot open directories
+        if error.errno in (errno.EMFILE, errno.ENFILE):
+            raise
         return
+    try:
+        sync_open_directory(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def sync_open_directory(descriptor: int) -> None:
+    """Like `sync_directory`, for a directory that is open."""
     try:
         sync_file(descriptor)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
-    finally:
-        os.close(descriptor)
 
 
 def choose_path_check() -> Callable[[bytes], bool]:

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+from hashlib import blake2b
 from pathlib import Path
 from typing import Literal
 
@@ -18,6 +19,11 @@ def boot_id() -> bytes | None:
         return BOOT_ID.read_bytes().strip() or None
     except OSError:
         return _sysctl_text(b"kern.bootsessionuuid") if sys.platform == "darwin" else None
+
+
+def machine_id() -> int:
+    """Return a number that all processes and containers of this running system share, or 0 if it is unknown."""
+    return 0 if (boot := boot_id()) is None else int.from_bytes(blake2b(boot, digest_size=6).digest())
 
 
 def namespace(kind: Literal["pid", "net"]) -> str | None:

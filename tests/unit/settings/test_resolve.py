@@ -69,7 +69,7 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
     assert settings.max_payload == limits.payload_max_bytes
     assert settings.id_ttl == 24 * 3600
     assert settings.data_dir == project / ".zhero" / settings.cluster
-    assert settings.limits == replace(limits, keeps_ready_jobs=False)
+    assert settings.limits == replace(limits, keeps_ready_jobs=False, requests_syncs=True)
     assert {origin for _, _, origin in settings.explain()} == {"default"}
 
 

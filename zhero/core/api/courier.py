@@ -175,7 +175,7 @@ class Courier:
                         self._queue(log, [(row, parcel)])
                     else:
                         leaving.append((row, parcel))
-                log.when_committed(log.shard.limits.backups, partial(self._queue, log, leaving))
+                log.when_durable(log.shard.limits.backups, partial(self._queue, log, leaving))
 
     def _read(self, records: list[JobRecord]) -> Iterator[tuple[JobId, Parcel]]:
         old: list[JobRecord] = []

@@ -44,8 +44,8 @@ class Replies:
             self._effects.reply(caller, answer)
 
     def send_when_replicated(self, log: ShardLog, caller: Caller, answer: Answer) -> None:
-        """Send the answer once all current entries of the log are replicated."""
-        log.when_committed(self._limits.backups, partial(self.send, caller, answer))
+        """Send the answer once all current entries of the log are replicated and durable."""
+        log.when_durable(self._limits.backups, partial(self.send, caller, answer))
 
     def accept(
         self,
@@ -60,13 +60,13 @@ class Replies:
         If replication takes longer than `accept_timeout`, answer `NOT_ACCEPTED` instead. A timeout does not remove the
         jobs from the shard, so they may still run. A refusal is sent at once.
         """
-        uncommitted = [log for log in logs if not log.is_committed(backups)]
-        if isinstance(answer, Refused) or not uncommitted:
+        if isinstance(answer, Refused) or not logs:
             self.send(caller, answer)
             return
         self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, answer)
-        for log in uncommitted[:]:
-            log.add_commit_waiter(backups, partial(self._finish_accept, caller, answer, uncommitted, log))
+        uncommitted = [*logs]
+        for log in logs:
+            log.when_durable(backups, partial(self._finish_accept, caller, answer, uncommitted, log))
 
     def _finish_accept(
         self, caller: Caller, answer: Accepted | EnqueueResults, uncommitted: list[ShardLog], log: ShardLog

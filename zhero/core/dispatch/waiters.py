@@ -158,7 +158,7 @@ class Waiters:
                 for cancelled in filter(None, (record.parent, job)):
                     if any(cancel for _, cancel in self.by_job.get(cancelled, ())):
                         # Without a replica of the request, the next primary would start the job again.
-                        log.when_committed(self._limits.backups, partial(self._confirm_cancel, cancelled))
+                        log.when_durable(self._limits.backups, partial(self._confirm_cancel, cancelled))
 
     def _confirm_cancel(self, job: JobId) -> None:
         for caller, cancel in self.by_job.get(job, [])[:]:

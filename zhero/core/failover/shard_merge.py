@@ -220,4 +220,4 @@ class ShardMerge:
         record_overflow(self.target)
         release_unjournaled(self.target, now_ms)
         self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
-        self.target.merged_index = self.target.last_index
+        self.target.record_merge()

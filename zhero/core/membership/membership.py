@@ -362,6 +362,7 @@ class Membership:
             slow_task=local.slow_task,
             is_cold=local.is_cold,
             overrides_hash=self._member_list.overrides.hash,
+            machine_id=local.machine_id,
         )
         heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
@@ -374,6 +375,8 @@ class Membership:
             return
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         member.directory_id, member.is_cold = heartbeat.directory_id, heartbeat.is_cold
+        if heartbeat.machine_id != member.machine_id:
+            member.machine_id, self._pending_work.cluster = heartbeat.machine_id, True
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
         if not self.swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)

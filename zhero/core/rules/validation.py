@@ -154,6 +154,7 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
         heartbeat.full_percent,
         heartbeat.protocol,
         heartbeat.directory_id,
+        heartbeat.machine_id,
     )
 
 

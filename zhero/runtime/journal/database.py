@@ -68,7 +68,7 @@ class JournalDatabase:
 
     Args:
         cluster: The cluster name, which is stored in the journal.
-        level: The failure that writes must survive: "process" (a crash) or "power" (a power failure).
+        level: The durability; see `journal.py`.
         prefix: The bytes that the node id must start with. They are a hash of the node's public key, if any.
         was_named: Returns whether the cluster formerly had the given name.
 

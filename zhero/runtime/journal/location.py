@@ -14,7 +14,7 @@ from pathlib import Path
 from ...cluster.files import make_private_directory
 from ...errors import DataDirLocked
 from ...system.directories import OpenDirectory
-from ...system.files import CAN_RENAME_OPEN_FILE
+from ...system.files import CAN_RENAME_OPEN_FILE, Descriptor, sync_data
 from .data_dir import (
     DATABASE_FILE,
     INTAKE_DIR,
@@ -44,6 +44,14 @@ class JournalFiles:
         self._directories = [_open_directory(folder / name) for name in ("", PAYLOADS_DIR, INTAKE_DIR)]
         self._identities: dict[str, object] = {}
         self._identities = self._current_identities()
+        self._log: Descriptor | None = None
+
+    def sync_log(self) -> None:
+        """Sync the write-ahead log. SQLite can do that only for every commit, or as part of a checkpoint."""
+        if self._log is None:  # SQLite holds no lock on this file, which closing another descriptor would release.
+            directory = self._directories[0] or OpenDirectory(Path(self._folder))
+            self._log = Descriptor(directory.open(WAL_FILE, os.O_RDWR))
+        sync_data(self._log.number)
 
     def are_in_place(self) -> bool:
         """Return whether another process would find the journal."""
@@ -68,7 +76,7 @@ class JournalFiles:
                         _set_aside(directory)
 
     def close(self) -> None:
-        self._directories = [None]
+        self._directories, self._log = [None], None
 
     def _current_identities(self) -> dict[str, object]:
         identities: dict[str, object] = {}

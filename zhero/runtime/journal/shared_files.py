@@ -9,12 +9,13 @@ intake record without its payload, and the log or the intake then ends there. On
 
 - A file is synced before a snapshot refers to it, and before a segment whose log refers to it imports jobs.
 - A file is removed only after the deletion of its rows has been synced.
-- The files to which rows refer are synced when the journal is opened and closed.
+- The files to which rows refer are synced together with the database, and when the journal is opened and closed.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import time
 from collections import deque
@@ -43,13 +44,12 @@ class _File:
     size_bytes: int
     is_pinned: bool = False
     has_rows: bool = False
-    is_synced: bool = False
 
 
 class SharedFiles:
     """The shared payloads of the journal in `folder`. `PayloadFiles` counts the rows that refer to them.
 
-    Any thread may call `create`, `unpin`, `offers` and `fetch`.
+    Any thread may call `create`, `unpin`, `offers`, `fetch` and `sync`.
 
     Attributes:
         is_enabled: See `Spool.is_enabled`.
@@ -66,7 +66,9 @@ class SharedFiles:
         self._rng = Random()  # `os.urandom` would release the GIL.
         self._files: dict[bytes, _File] = {}
         self._unwritten: dict[bytes, bytes] = {}
+        self._unsynced: set[bytes] = set()
         self._to_sync: set[bytes] = set()
+        self._sync_error: OSError | None = None
         self._garbage: set[bytes] = set()
         self._removable: set[bytes] = set()  # former garbage, for which the deletion of the rows has been synced
         self._unpinned: deque[bytes] = deque()
@@ -122,6 +124,7 @@ class SharedFiles:
                 return None
             raise
         self._files[payload_id] = _File(len(value), is_pinned=True)
+        self._unsynced.add(payload_id)
         self._registry.add_created(payload_id, value)
         return payload_id
 
@@ -145,10 +148,13 @@ class SharedFiles:
 
     def found(self, payload_id: bytes, size_bytes: int, table: str | None) -> None:
         """Record a file that was read for a row of `table`, or for the intake if that is None."""
+        if payload_id not in self._files:
+            self._unsynced.add(payload_id)
         file = self._files.setdefault(payload_id, _File(size_bytes))
         file.is_pinned |= table is None
         file.has_rows |= table is not None
-        file.is_synced |= table not in (None, "log")
+        if table not in (None, "log"):
+            self._unsynced.discard(payload_id)
 
     def add(self, payload_id: bytes, value: bytes) -> None:
         """Record that a new row refers to a payload. Call `write_pending` before the row is committed."""
@@ -168,8 +174,7 @@ class SharedFiles:
     def require_sync(self, payload_ids: Iterable[bytes]) -> None:
         """Make `write_pending` sync the files of these payloads."""
         for payload_id in payload_ids:
-            file = self._files.get(payload_id)
-            if payload_id in self._unwritten or (file is not None and not file.is_synced):
+            if payload_id in self._unwritten or payload_id in self._unsynced:
                 self._to_sync.add(payload_id)
 
     def release(self, payload_id: bytes) -> None:
@@ -192,6 +197,7 @@ class SharedFiles:
         for payload_id, value in [*self._unwritten.items()]:
             self._link_or_copy(payload_id, value)
             self._files[payload_id] = _File(len(value), has_rows=True)
+            self._unsynced.add(payload_id)
             del self._unwritten[payload_id]
         self.added_bytes = 0
         if self._to_sync:
@@ -208,17 +214,25 @@ class SharedFiles:
         replace_payload(self._folder, payload_id, value, syncs=False)
 
     def sync(self) -> None:
-        """Sync all files to which rows refer."""
-        if ids := [key for key, file in self._files.copy().items() if file.has_rows and not file.is_synced]:
+        """Sync all files to which rows or the intake refer."""
+        if self._unsynced and (ids := [*filter(self._is_used, self._unsynced.copy())]):
             self._sync(ids)
 
+    def _is_used(self, payload_id: bytes) -> bool:
+        return (file := self._files.get(payload_id)) is not None and (file.has_rows or file.is_pinned)
+
     def _sync(self, payload_ids: list[bytes]) -> None:
-        for first in range(0, len(payload_ids), _SYNCED_TOGETHER_COUNT):
-            sync_together([*map(self._path, payload_ids[first : first + _SYNCED_TOGETHER_COUNT])])
+        if self._sync_error is not None:  # The system reports lost data only once, and a caller may have got the error.
+            raise self._sync_error
+        try:
+            for first in range(0, len(payload_ids), _SYNCED_TOGETHER_COUNT):
+                sync_together([*map(self._path, payload_ids[first : first + _SYNCED_TOGETHER_COUNT])])
+        except OSError as error:
+            self._sync_error = error if error.errno == errno.EIO else None
+            raise
         sync_directory(self._folder)
         sync_directory(self._folder.parent)
-        for payload_id in payload_ids:
-            self._files[payload_id].is_synced = True
+        self._unsynced.difference_update(payload_ids)
 
     def collect_unpinned(self) -> None:
         """Count the files that only the intake has needed as garbage."""
@@ -239,6 +253,7 @@ class SharedFiles:
         until_s = time.monotonic() + REMOVAL_TURN_S
         while self._removable:
             payload_id = self._removable.pop()
+            self._unsynced.discard(payload_id)
             del self._files[payload_id]
             with contextlib.suppress(OSError):  # the next start of the node tries again
                 os.unlink(self._path(payload_id))

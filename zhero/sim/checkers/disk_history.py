@@ -5,7 +5,8 @@ has lost data.
 
 A disk loses all its data if it is damaged, or if no process ever starts from that disk again. A disk loses only its
 most recent writes if the power fails before a sync, or if a sync fails. Those writes hold the jobs that the node
-accepted, or received from other nodes, during that time.
+accepted, or received from other nodes, during that time. At the level "auto", a job must survive any number of power
+cuts of one host.
 
 A *blackout* kills all processes at the same time. A blackout is *clean* if no other fault was active: no disk lost
 data, and all jobs were fully replicated. After a clean blackout, the cluster must continue as if nothing had happened.
@@ -21,12 +22,14 @@ from .job_history import JobHistory
 class DiskLoss:
     """A record that a disk lost all data that was written after the simulation time `since_us`.
 
-    If `since_us` is 0, the disk lost all its data.
+    If `since_us` is 0, the disk lost all its data. `machine` is the host of a disk that has lost power at the level
+    "auto", and otherwise 0.
     """
 
     address: str
     at_us: int
     since_us: int
+    machine: int = 0
 
 
 @dataclass(slots=True)
@@ -48,13 +51,15 @@ class DiskHistory:
     blackouts_us: list[int] = field(default_factory=list[int])
     last_takeover_us: int = -1
 
-    def record_loss(self, address: str, at_us: int, since_us: int = 0) -> None:
+    def record_loss(self, address: str, at_us: int, since_us: int = 0, machine: int = 0) -> None:
         """Record that a disk lost the data written since `since_us`."""
-        self.losses.append(DiskLoss(address, at_us, since_us))
+        self.losses.append(DiskLoss(address, at_us, since_us, machine))
 
     def addresses_that_may_have_lost(self, history: JobHistory) -> set[str]:
         since_us = history.accepted_us
         later_losses = [loss for loss in self.losses if loss.at_us >= since_us]
+        if len({loss.machine for loss in later_losses}) == 1 and later_losses[0].machine:
+            return set()
         has_total_loss = any(not loss.since_us for loss in later_losses)
         # A job from the intake is accepted before its primary writes it.
         written_us = max(since_us, history.journaled_us) if history.is_accepted_locally else since_us

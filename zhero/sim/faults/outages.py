@@ -141,9 +141,12 @@ class OutageInjector:
         since_us = disk.lose_unsynced(self._rng.randint(0, disk.unsynced_count))
         disk.sync()
         since_us = earliest(since_us, disk.lose_from_intake(self._rng) if disk.has_intake else None)
-        if since_us is not None and disk.level == "process":
+        if since_us is not None and disk.level != "power":
+            simulation = self._simulation
             self._coverage["unsynced writes lost"] += 1
-            self._simulation.disk_history.record_loss(address.name, self._simulation.now_us, since_us)
+            self._coverage["unconfirmed writes lost"] += disk.level == "auto"
+            machine = simulation.machine_of(address) if disk.level == "auto" else 0
+            simulation.disk_history.record_loss(address.name, simulation.now_us, since_us, machine)
 
     def _restart(self, address: SimAddress) -> None:
         if not self._healed:

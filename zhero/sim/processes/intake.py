@@ -24,7 +24,7 @@ class SimIntake:
         self._disk = disk
         self._simulation = simulation
         self.rewrites_count = 0
-        intake.is_enabled = disk.level == "process"
+        intake.is_enabled = disk.level != "power"
 
     def accept(self, call: Enqueue, now_ms: int, read: Callable[[], None]) -> bool:
         """Store the jobs of a call, and return whether they are accepted. `read` passes them to the engine."""

@@ -10,6 +10,7 @@ input.
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Protocol
 
@@ -33,6 +34,7 @@ from ...core.schema.effects import (
     Send,
     SendToEndpoint,
     Start,
+    Sync,
 )
 from ...core.schema.entries import Entry, Imported
 from ...core.schema.events import DiskFailed, IdentityTaken
@@ -174,6 +176,7 @@ class SimNode:
         disk: SimDisk | None = None,
         zone: str = "",
         durable_disk: bool = True,
+        machine_id: int = 0,
         has_older_node: bool = False,
         has_join: bool = False,
         pools: SimPools | None = None,
@@ -220,6 +223,8 @@ class SimNode:
         limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
         if is_recovery_node:
             limits = replace(limits, keeps_ready_jobs=True)
+        if disk is not None and disk.level == "auto":
+            limits = replace(limits, requests_syncs=True)
         if "batching" in simulation.features:
             limits = replace(limits, warm_up_count=0, repeated_params_bytes=0)
         self.engine = Engine(
@@ -234,6 +239,7 @@ class SimNode:
             codec=CODEC,
             pools=pools.names,
         )
+        self.engine.disk.set_machine_id(machine_id)
         self.is_recovery_node = is_recovery_node
         if is_recovery_node:
             self.engine.disk.become_recovery_node()
@@ -332,6 +338,7 @@ class SimNode:
             simulation.call_later,
             lambda: simulation.now_us,
             self._on_written,
+            lambda ticket: self._submit_input("synced", ticket, partial(self.engine.disk.handle_synced, ticket)),
             lambda fault, reason: self.loop.submit(lambda: self._on_disk_fault(fault, reason)),
             lambda: self._submit_input("disk_has_room", None, self.engine.disk.handle_disk_space),
             self.rewrite_journal,
@@ -758,10 +765,14 @@ class SimNode:
                     simulation.disk_rng.randint(0, _EXIT_DELAY_MAX_US),
                     lambda: self.call(_DISK_FAILURE_CALL_REF, Leave(0)),
                 )
-        elif isinstance(effect, Persist):
+        elif isinstance(effect, Persist | Sync):
             if self._journal_thread is None:
                 raise InvariantViolation("the engine requested a journal write, but the node has no journal")
-            self._journal_thread.append(effect)
+            if isinstance(effect, Sync):
+                simulation.coverage["sync requested"] += 1
+                self._journal_thread.request_sync(effect.ticket)
+            else:
+                self._journal_thread.append(effect)
         elif isinstance(effect, Preload):
             ticket = effect.ticket
             self._submit_input("preloaded", ticket, lambda now_ms: self.engine.network.handle_preloaded(ticket, now_ms))
