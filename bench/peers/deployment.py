@@ -71,7 +71,7 @@ class Deployment:
         self.system = system
         self.workers: list[asyncio.subprocess.Process] = []
         self.producer: asyncio.subprocess.Process | None = None
-        self.redis = Redis(folder, system.replicated)
+        self.redis = Redis(folder, system.replicated, system.synced)
         self.enqueued = 0
         self.uncertain: set[int] = set()
         self.marks = Marks(folder / "marks")

@@ -41,18 +41,21 @@ def used_memory(info: str) -> int:
 class Redis:
     """A Redis server without persistence, or a server and its replica that both have an append-only file.
 
-    The files are written at once and synced every second, which corresponds to zhero's default durability.
+    The files are written at once and synced every second, as zhero's journals are across hosts. With `synced`, a
+    single server has such a file too, and syncs it before each reply, as zhero does on one host.
     """
 
-    def __init__(self, folder: Path, replicated: bool) -> None:
+    def __init__(self, folder: Path, replicated: bool, synced: bool = False) -> None:
         self.servers: list[asyncio.subprocess.Process] = []
         self._folder = folder
         self._replicated = replicated
+        self._synced = synced
         self._port = 0
 
     async def start(self) -> str:
         """Start the servers and return the URL of the primary."""
-        self._port = await self._start_server("primary")
+        options = ("--appendonly", "yes", "--appendfsync", "always") if self._synced else ()
+        self._port = await self._start_server("primary", *options)
         if self._replicated:
             replica = await self._start_server("replica", "--replicaof", "127.0.0.1", str(self._port))
             await self._wait_for(replica, "INFO replication", "master_link_status:up", "replica")

@@ -41,8 +41,8 @@ class Goal:
 
 
 GOALS = (
-    Goal("blocking-1", 3.0),
-    Goal("blocking-8", 4.0),
+    Goal("blocking-1", 2.0),
+    Goal("blocking-8", 3.0),
     Goal("blocking-wait-1", 1.5),
     Goal("blocking-wait-8", 1.5),
     Goal("call", 5.0),

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 REDIS_ONLY = "Redis, in memory, one copy"
-JOURNALS = "a journal, and a second process before it starts"
+JOURNALS = "a synced journal, and a second process before it starts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +20,7 @@ class System:
         acknowledged: When a job is removed from the queue, which determines what a kill can lose.
         python: The minimum Python version.
         replicated: Whether Redis has an append-only file and a replica, whose ack every enqueue awaits.
+        synced: Whether Redis syncs an append-only file before it replies.
         blocking: Whether its adapter has a blocking enqueue call.
         processes: Whether its adapter can run CPU-bound jobs in processes.
         settings: zhero's settings that differ from the defaults, as environment variables.
@@ -34,6 +35,7 @@ class System:
     acknowledged: str
     python: tuple[int, int] = (3, 11)
     replicated: bool = False
+    synced: bool = False
     blocking: bool = False
     processes: bool = False
     settings: tuple[tuple[str, str], ...] = ()
@@ -76,7 +78,7 @@ HUEY = System(
 REPLICATED = replace(
     HUEY, name="huey-replicated", rate=1_000, held="two Redis servers and their append-only files", replicated=True
 )
-"""The peer that stores an accepted job as safely as zhero does by default."""
+"""The peer that stores an accepted job as safely as zhero does across hosts."""
 
 
 def other_zhero(path: Path) -> System:
@@ -91,8 +93,14 @@ SYSTEMS = (
     replace(ZHERO, name="zhero-memory", held="two processes, in memory", settings=(("ZHERO_DATA_DIR", "none"),)),
     replace(
         ZHERO,
+        name="zhero-process",
+        held="a journal without a sync, and a second process before it starts",
+        settings=(("ZHERO_DURABILITY", "process"),),
+    ),
+    replace(
+        ZHERO,
         name="zhero-power",
-        held="a synced journal, and a second process before it starts",
+        held="two synced journals",
         settings=(("ZHERO_DURABILITY", "power"),),
     ),
     replace(
@@ -105,6 +113,7 @@ SYSTEMS = (
     replace(ZHERO, name="zhero-insecure", settings=(("ZHERO_INSECURE", "true"),)),
     HUEY,
     REPLICATED,
+    replace(HUEY, name="huey-synced", rate=1_000, held="the synced append-only file of Redis", synced=True),
     System(
         "dramatiq",
         "dramatiq_peer",

@@ -471,8 +471,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--durability",
         metavar="LEVEL",
         help=(
-            "which failures accepted jobs survive on disk: `memory` writes nothing to disk, `process` (the default)"
-            " survives a process crash, and `power` also survives a power loss"
+            "which failures accepted jobs survive on disk: `memory` writes nothing to disk, `process` survives a"
+            " process crash, `auto` (the default) a power loss of one host, and `power` one of all hosts at once"
         ),
     )
     run.add_argument(
