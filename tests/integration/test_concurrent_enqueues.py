@@ -1,4 +1,4 @@
-"""Concurrent callers with custom ids, unique keys and delays each get their own answer, under any owner."""
+"""Concurrent callers with custom ids, unique keys, headers and delays each get their own answer, under any owner."""
 
 from __future__ import annotations
 
@@ -35,6 +35,11 @@ async def start_time(number: int) -> tuple[int, str, float]:
     return number, zhero.current().job_id, time.monotonic()
 
 
+@zhero.task
+async def trace() -> str:
+    return zhero.current().headers["trace"]
+
+
 @zhero.task(unique="key")
 async def kept(key: int) -> None: ...
 
@@ -48,6 +53,14 @@ async def check_custom_ids() -> None:
     jobs = await asyncio.gather(*(start_time.options(id=f"job-{number}").enqueue(number) for number in numbers))
     assert [job.existed for job in jobs] == [False, True] * (COUNT // 2) + [False] * COUNT
     assert [(await job.result())[:2] for job in jobs] == [(number, f"job-{number}") for number in numbers]
+
+
+async def check_headers() -> None:
+    texts = [f"trace-{number}" for number in range(COUNT)]
+    for has_id in (False, True):
+        tasks = [trace.options(id=text if has_id else None, headers={"trace": text}) for text in texts]
+        jobs = await asyncio.gather(*(task.enqueue() for task in tasks))
+        assert [await job.result() for job in jobs] == texts
 
 
 async def check_delays() -> None:
@@ -77,12 +90,13 @@ def test_each_caller_gets_its_own_answer(version: str, tmp_path: Path) -> None:
     environment = os.environ | released_zhero(version)
 
     async def scenario() -> None:
-        node = zhero.Node([start_time, kept, refused], cluster="concurrent", data_dir="none", drain_timeout=0.5)
+        node = zhero.Node([start_time, trace, kept, refused], cluster="concurrent", data_dir="none", drain_timeout=0.5)
         async with node, asyncio.timeout(TIMEOUT_S):
             while len((await node.status()).members) < 2:
                 await asyncio.sleep(0.05)
             assert [member.pid for member in (await node.status()).members if member.owner] == [owner.pid]
             await check_custom_ids()
+            await check_headers()
             await check_delays()
             await check_duplicates()
 

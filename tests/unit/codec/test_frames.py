@@ -171,6 +171,7 @@ from zhero.core.schema.requests import (
     Hello,
     JobCounts,
     JobList,
+    JobOverrides,
     JobResult,
     Leave,
     LeaveResult,
@@ -583,6 +584,11 @@ def test_encoding_matches_the_golden_bytes(kind: type) -> None:
     assert wire.encode(frame, TAG) == golden
     assert wire.decode(golden, TAG) == frame
     assert type(wire.decode(golden, TAG).sender) is Incarnation
+
+
+def test_merged_call_has_the_carried_headers_as_its_last_column() -> None:
+    call = Enqueue("t", [(JOB, b"")], merged=JobOverrides(["a"], [5], [(("trace", "1"),)]))
+    assert [["a"], [5], [[["trace", "1"]]]] in row_of(Frame(ME, PEER, [ClientRequest(1, call)]))[3][0][2]
 
 
 def test_every_golden_file_belongs_to_a_type() -> None:

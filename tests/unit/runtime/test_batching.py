@@ -130,6 +130,18 @@ def test_enqueue_calls_with_different_options_are_not_batched_together(field: st
     assert (other is None) == (field in UNBATCHABLE_FIELDS)
 
 
+def test_calls_with_different_carried_headers_share_a_batch_only_if_the_members_support_it() -> None:
+    first, second = [replace(call(1), carried=(("trace", text),)) for text in "ab"]
+    assert batch_key(first, lambda: True) == batch_key(second, lambda: True) != batch_key(call(1), lambda: True)
+    assert batch_key(first, lambda: False) != batch_key(second, lambda: False)
+    assert batch_key(first) != batch_key(second)
+
+
+def test_calls_with_different_internal_headers_share_no_batch() -> None:
+    first, second = [replace(call(1), carried=(("zhero-depth", text),)) for text in "12"]
+    assert batch_key(first, lambda: True) != batch_key(second, lambda: True)
+
+
 def test_adding_a_second_request_to_a_batch_does_not_modify_the_first_request() -> None:
     async def main() -> None:
         first = call(1)

@@ -43,7 +43,7 @@ class JobHeaders:
         if header is None:
             header = self._shared[cache_key] = self._create(call, definition)
         if call.carried:
-            header = replace(header, carried=call.carried)
+            header = header.with_carried(call.carried)
         if call.key:
             header = header.with_key(call.key, call.call_id)
             if call.result_ttl_ms and call.result_ttl_ms > header.result_ttl_ms and not call.steps:

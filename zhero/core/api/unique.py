@@ -17,6 +17,7 @@ from ..dispatch.primary.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
 from ..jobs.unique import can_run, is_newer, is_void
 from ..limits import DURATION_MAX_MS
+from ..rules.merged_enqueues import own_carried
 from ..rules.policies import shape_of
 from ..rules.search import is_suspension
 from ..schema.columns import Columns
@@ -64,13 +65,16 @@ class Deduplication(NamedTuple):
         assert self.header.unique is not None
         return self.header.with_unique(replace(self.header.unique, key=key, called_at_ms=called_at_ms))
 
-    def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Put]:
+    def entries(self, call: Enqueue, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Put]:
         """Return the log entries that add the new jobs as one atomic batch."""
         puts: list[Put] = []
+        carried = {job: headers for (job, _), headers in zip(call.jobs, own_carried(call), strict=False)}
         for called_at_ms, group in groupby(self.puts.items(), lambda item: item[1].called_at_ms):
             new = dict(group)
             jobs, keys = [(job, it.params) for job, it in new.items()], [it.key for it in new.values()]
-            header, columns = self.header_with(keys[0], called_at_ms), Columns(unique=keys) if keys[1:] else None
+            header, columns = self.header_with(keys[0], called_at_ms), None
+            if len(new) > 1 or carried:
+                columns = Columns(unique=keys, carried=[carried[job] for job in new] if carried else [])
             puts.append(Put(header, jobs, now_ms, due_at_ms, keyed, more=True, columns=columns))
         if puts:
             puts[-1].more = False

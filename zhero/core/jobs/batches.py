@@ -1,11 +1,12 @@
-"""Splitting of a large batch of jobs into log entries that fit into network frames."""
+"""The size of log entries: large batches of jobs are split to fit into network frames, and single jobs are joined."""
 
-from dataclasses import replace
 from itertools import accumulate, pairwise
 
+from ..schema.columns import columns_of, shared_part
 from ..schema.entries import Put
 from ..schema.ids import JobId
 from ..schema.payloads import params_bytes
+from ..schema.values import Header
 
 PART_BYTES = 128 * 1024
 """The approximate maximum size of one log entry. A larger batch of jobs is split into several entries."""
@@ -30,6 +31,43 @@ def split_batch(jobs: list[tuple[JobId, bytes]], size_bytes: int) -> list[list[t
     return parts
 
 
+def join_records(puts: list[Put], *, uses_columns: bool) -> list[Put]:
+    """Combine consecutive records of the intake that have one job each and the same options.
+
+    Args:
+        uses_columns: Whether the jobs of an entry may also differ in the values of `Columns`.
+    """
+    joined: list[tuple[Put, list[Header]]] = []
+    free_bytes = 0
+    for put in puts:
+        header = put.header
+        if len(put.jobs) != 1:
+            joined.append((put, []))
+            free_bytes = 0
+            continue
+        size = len(put.jobs[0][1]) + 25 + (header.carried_bytes if header.carried else 0)
+        if size <= free_bytes and _can_join(last := joined[-1][0], put, uses_columns):
+            last.jobs += put.jobs
+            last.position, last.is_series = put.position, True
+            joined[-1][1].append(header)
+            free_bytes -= size
+        else:
+            put.jobs = [*put.jobs]  # The caller still uses its list.
+            joined.append((put, [header]))
+            free_bytes = PART_BYTES - size
+    for put, headers in joined:
+        if len(headers) > 1 and put.header.is_unshared:
+            put.columns = columns_of(headers)
+    return [put for put, _ in joined]
+
+
+def _can_join(first: Put, put: Put, uses_columns: bool) -> bool:
+    # A deadline counts from the time of the entry.
+    if put.due_at_ms != first.due_at_ms or (put.header.expires_ms and put.at_ms != first.at_ms):
+        return False
+    return put.header is first.header or (uses_columns and shared_part(put.header) == shared_part(first.header))
+
+
 def split_put(put: Put, *, keeps_columns: bool) -> list[Put]:
     """Split an entry into an atomic batch of entries that each fit into a network frame.
 
@@ -37,8 +75,7 @@ def split_put(put: Put, *, keeps_columns: bool) -> list[Put]:
         keeps_columns: Whether every member can read columns. If not, each job with its own header gets its own entry.
     """
     if put.columns is not None and not (keeps_columns and len(put.jobs) > 1):
-        pairs = zip(put.jobs, put.headers(), strict=True)
-        parts = [replace(put, header=header, jobs=[job], columns=None) for job, header in pairs]
+        parts = put.one_by_one()
     elif len(batches := split_batch(put.jobs, params_bytes(put.jobs))) == 1:
         return [put]
     else:

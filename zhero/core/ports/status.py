@@ -80,6 +80,10 @@ class EngineStatus:
         """Return whether a member runs a release without this feature. Any thread may call this."""
         return bool(self._parts.members.lacking(feature))
 
+    def supports(self, feature: Feature) -> bool:
+        """Return whether this node knows the members, and all of them have a feature."""
+        return self.has_joined and not self.lacks(feature)
+
     def shares_directory_with(self, peer: Incarnation) -> bool:
         """Return whether a peer is a member with this node's directory id; see `DiskPort.set_directory_id`."""
         members = self._parts.members

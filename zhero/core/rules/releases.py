@@ -28,7 +28,7 @@ _WOULD_LOSE_DATA = (
 class Feature(Enum):
     """A message or format that is new in this release. Its value describes it in an error."""
 
-    COLUMNS = "one header for jobs with different keys"
+    COLUMNS = "one header for jobs with different keys or carried headers"
     EQUAL_KEYS = "one key for all equal values"
     FULL_TASKS = "a worker that takes no further jobs of a task"
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"

@@ -81,8 +81,9 @@ _READERS = [attrgetter("unique.key" if name == "unique" else name) for name in _
 
 def shared_part(header: Header) -> object:
     """Return a value that is equal for headers that can be stored as one header with columns."""
-    # A shard queues the jobs of an entry by its header, which must therefore show whether they expire.
-    return _shared_values(header), header.unique and _rule_values(header.unique), not header.expires_ms
+    # A shard stores and queues the jobs of an entry by its header, which must show whether they have these options.
+    options = not header.expires_ms, not header.carried
+    return _shared_values(header), header.unique and _rule_values(header.unique), options
 
 
 def columns_of(headers: Sequence[Header]) -> Columns | None:

@@ -34,6 +34,11 @@ def carried_size(carried: CarriedHeaders) -> int:
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])
 
 
+def internal_headers(carried: CarriedHeaders) -> CarriedHeaders:
+    """Return the headers that zhero itself uses."""
+    return tuple([header for header in carried if header[0].startswith(INTERNAL_HEADER_PREFIX)])
+
+
 def depth_of(carried: CarriedHeaders) -> int:
     """Return the depth in a job's headers, which is 0 unless the job is a child."""
     text = dict(carried).get(DEPTH_HEADER, "")

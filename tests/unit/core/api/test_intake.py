@@ -334,6 +334,47 @@ def test_merged_delayed_calls_keep_their_own_delays():
     assert [item.run.job for item in cluster.runs_of(jobs)] == jobs[1:]
 
 
+def stored_puts(cluster: Cluster) -> list[Put]:
+    return [entry for message in cluster.sent(AppendEntries) for entry in message.entries if isinstance(entry, Put)]
+
+
+@pytest.mark.parametrize("ending", ["take", "restart"])
+def test_merged_calls_keep_their_own_carried_headers(ending):
+    cluster = shared_cluster("a")
+    peer, carried = cluster.peers["a"], [(("trace", text),) for text in "abc"]
+    peer.do(peer.engine.disk.handle_intake)
+    peer.reads_intake = ending == "take"
+    peer.ask(merge_calls([Enqueue("t", [(cluster.new_id(), NO_PARAMS)], carried=it) for it in carried], []))
+    assert isinstance(peer.answer, Accepted)
+    if ending == "restart":
+        cluster.kill("a")
+        peer = cluster.restart("a")
+        peer.run_duration_ms = 5
+        peer.define(T)
+    cluster.until(lambda: len(cluster.started_runs) == 3, 60_000)
+    assert [item.run.header.carried for item in cluster.started_runs] == carried
+
+
+@pytest.mark.parametrize(("version", "sizes"), [("0.6.0", [2, 1]), ("0.5.0", [1, 1, 1])])
+def test_records_with_their_own_headers_and_deadlines_share_an_entry(version, sizes):
+    cluster = shared_cluster("a")
+    backup = cluster.start("b", "a", has_disk=True, slots=0, version=version)
+    backup.define(T)
+    backup.engine.disk.set_directory_id(1)
+    cluster.run(8_000)
+    peer, options = cluster.peers["a"], [((("trace", "a"),), 1_000), ((("trace", "b"),), 2_000)]
+    peer.reads_intake = False
+    for carried, expires_ms in options:
+        peer.ask(Enqueue("t", [(cluster.new_id(), NO_PARAMS)], carried=carried, expires_ms=expires_ms))
+    cluster.now_ms += 1  # The deadline of a later job counts from a later time.
+    peer.ask(Enqueue("t", [(cluster.new_id(), NO_PARAMS)], carried=options[0][0], expires_ms=1_000))
+    peer.do(peer.engine.disk.handle_intake)
+    cluster.run(50)
+    puts = stored_puts(cluster)
+    assert [len(put.jobs) for put in puts] == sizes
+    assert [(it.carried, it.expires_ms) for put in puts for it in put.headers()] == [*options, options[0]]
+
+
 @pytest.mark.parametrize("task", ["t", "limited"])
 def test_delayed_job_can_be_cancelled_from_any_node(task):
     cluster = shared_cluster()

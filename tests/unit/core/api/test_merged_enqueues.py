@@ -66,7 +66,7 @@ def run_groups(groups: Sequence[Sequence[Enqueue]], caller_name: str, *, merged:
             answers += [caller.replies[ref] for ref in refs]
     stored = [caller.ask_and_wait(FindJob(single.jobs[0][0])) for calls in groups for single in calls]
     infos = [info for listed in stored if isinstance(listed, JobList) for info in listed.jobs]
-    return answers, [(info.job, info.key, info.state, info.params, info.run_at_ms) for info in infos]
+    return answers, [(info.job, info.key, info.state, info.params, info.run_at_ms, info.carried) for info in infos]
 
 
 @pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=10, slow=5))
@@ -83,6 +83,8 @@ def test_merged_calls_have_the_same_results_as_separate_calls(seed: int) -> None
                 for job, number in zip(ids, params, strict=True)
             ]
         )
+        for single in groups[-1] if rng.random() < 0.5 else ():
+            single.carried = (("trace", str(rng.randrange(3))),)
     caller = rng.choice("ab")
     assert run_groups(groups, caller, merged=True) == run_groups(groups, caller, merged=False)
 

@@ -7,14 +7,16 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load
 from tests.support.unique_jobs import params
-from zhero.core.rules.merged_enqueues import merge_calls
+from zhero.core.limits import CARRIED_MAX_BYTES
+from zhero.core.rules.merged_enqueues import answers_by_job, merge_calls
 from zhero.core.schema.columns import Columns
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import Put
 from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.ids import keyed_id
 from zhero.core.schema.messages import AppendEntries, AssignJobs, AssignmentBatch
-from zhero.core.schema.requests import Accepted, Enqueue
+from zhero.core.schema.payloads import CarriedHeaders
+from zhero.core.schema.requests import Accepted, Enqueue, JobOverrides, PeerRequest, Refused
 from zhero.core.schema.values import TaskSpec
 
 KEYS = [f"order-{number}" for number in range(12)]
@@ -132,3 +134,55 @@ def test_backup_refuses_bad_columns_under_a_header_that_it_has_validated() -> No
     owner.put("t")
     cluster.until(lambda: bool(worker.events_of(PeerMisbehaved)))
     assert "invalid Put" in repr(worker.events_of(PeerMisbehaved)[0])
+
+
+def traced(cluster: Cluster, task: str) -> list[Enqueue]:
+    """Return calls for one job each, whose only carried header equals their argument."""
+    return [Enqueue(task, [(cluster.new_id(), params(key=key))], carried=(("key", key),)) for key in KEYS]
+
+
+def assert_own_headers(cluster: Cluster) -> None:
+    cluster.until(lambda: len(cluster.started_runs) == len(KEYS))
+    runs = [(it.run.params, it.run.header.carried) for it in cluster.started_runs]
+    assert runs == [(params(key=key), (("key", key),)) for key in KEYS]
+
+
+@pytest.mark.parametrize("task", ["t", "unique"])
+def test_jobs_with_different_carried_headers_share_an_entry(task: str) -> None:
+    cluster, owner, _ = owner_and_worker("0.6.0")
+    owner.ask_and_wait(merge_calls(traced(cluster, task), []))
+    assert_own_headers(cluster)
+    assert [len(put.jobs) for put in sent_puts(cluster)] == [len(KEYS)]
+
+
+def test_repeated_call_gives_its_new_jobs_their_own_carried_headers() -> None:
+    cluster, owner, _ = owner_and_worker("0.6.0")
+    calls = traced(cluster, "t")
+    owner.ask_and_wait(merge_calls(calls[:3], []))
+    owner.ask_and_wait(merge_calls(calls, []))
+    assert_own_headers(cluster)
+
+
+def test_previous_release_gets_no_call_with_different_carried_headers() -> None:
+    cluster = Cluster()
+    cluster.start("a", version="0.5.0").define(T, UNIQUE)
+    cluster.run(8_000)
+    caller = cluster.start("b", "a")
+    caller.define(T, UNIQUE)
+    cluster.run(8_000)
+    calls = traced(cluster, "unique")
+    answer = caller.ask_and_wait(merge_calls(calls, []))
+    assert answers_by_job([call.jobs[0][0] for call in calls], answer) is None  # Each job is submitted again.
+    assert not [it for it in cluster.sent(PeerRequest) if isinstance(it, PeerRequest) and isinstance(it.call, Enqueue)]
+
+
+@pytest.mark.parametrize(
+    "carried",
+    [[()], [(), (("zhero-depth", "1"),)], [(), (("name", "x" * CARRIED_MAX_BYTES),)]],
+    ids=["too few", "internal", "too large"],
+)
+def test_merged_call_with_bad_carried_headers_is_refused(carried: list[CarriedHeaders]) -> None:
+    cluster = form_cluster("a")
+    jobs = [(cluster.new_id(), b"\x80"), (cluster.new_id(), b"\x80")]
+    answer = cluster.peers["a"].ask_and_wait(Enqueue("t", jobs, merged=JobOverrides([], [], carried)))
+    assert isinstance(answer, Refused)
