@@ -47,7 +47,8 @@ class Deduplication(NamedTuple):
     """The result of deduplicating a batch of new jobs.
 
     Attributes:
-        header: The header of the new jobs. Its deduplication key lacks the values of `UniqueJob`.
+        header: The header of the new jobs, without a deduplication key.
+        rule, rule_hash: The rule that was applied, and its `UniqueKey.rule_hash`.
         jobs: For each requested job, in order: its own id, or the id of the existing job that it duplicates.
         puts: The jobs that are not duplicates.
         replaced: The entries that give existing jobs new arguments and options.
@@ -56,14 +57,16 @@ class Deduplication(NamedTuple):
     """
 
     header: Header
+    rule: UniqueRule
+    rule_hash: int
     jobs: list[JobId]
     puts: dict[JobId, UniqueJob]
     replaced: dict[JobId, Replaced]
     successors: list[tuple[JobId, JobId]]
 
     def header_with(self, key: bytes, called_at_ms: int) -> Header:
-        assert self.header.unique is not None
-        return self.header.with_unique(replace(self.header.unique, key=key, called_at_ms=called_at_ms))
+        rule = self.rule
+        return self.header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", self.rule_hash, called_at_ms))
 
     def entries(self, call: Enqueue, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Put]:
         """Return the log entries that add the new jobs as one atomic batch."""
@@ -130,8 +133,7 @@ class _Batch:
             header = replace(header, result_ttl_ms=rule.per_ms)
         shape = shape_of(call.task, shard.queue.policies)
         hashed = rule_hash(rule, shape) if call.unique is None else CALLERS_RULE
-        unique = UniqueKey(b"", rule.per_ms, rule.then == "again", hashed)
-        self.result = Deduplication(header.with_unique(unique), [], {}, {}, [])
+        self.result = Deduplication(header, rule, hashed, [], {}, {}, [])
         self._shard = shard
         self._rule = rule
         self._call = call

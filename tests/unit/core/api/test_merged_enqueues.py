@@ -10,11 +10,13 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.seeds import seeds_by_tier
+from tests.support.unique_jobs import params
 from zhero.core.limits import Limits
 from zhero.core.rules.merged_enqueues import answers_by_job, merge_calls, not_accepted
 from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.events import JobFinished, JobQueued
+from zhero.core.schema.events import JobFinished, JobMerged, JobQueued
 from zhero.core.schema.ids import JobId
+from zhero.core.schema.payloads import context_headers
 from zhero.core.schema.requests import (
     Accepted,
     Answer,
@@ -66,7 +68,9 @@ def run_groups(groups: Sequence[Sequence[Enqueue]], caller_name: str, *, merged:
             answers += [caller.replies[ref] for ref in refs]
     stored = [caller.ask_and_wait(FindJob(single.jobs[0][0])) for calls in groups for single in calls]
     infos = [info for listed in stored if isinstance(listed, JobList) for info in listed.jobs]
-    return answers, [(info.job, info.key, info.state, info.params, info.run_at_ms, info.carried) for info in infos]
+    return answers, [
+        (info.job, info.key, info.state, info.params, info.run_at_ms, context_headers(info.carried)) for info in infos
+    ]
 
 
 @pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=10, slow=5))
@@ -87,6 +91,19 @@ def test_merged_calls_have_the_same_results_as_separate_calls(seed: int) -> None
             single.carried = (("trace", str(rng.randrange(3))),)
     caller = rng.choice("ab")
     assert run_groups(groups, caller, merged=True) == run_groups(groups, caller, merged=False)
+
+
+def test_debounced_calls_share_an_entry_and_report_the_arguments_that_each_drops() -> None:
+    cluster = form_cluster("a", slots=0, specs=(TaskSpec("last", unique=UniqueRule(("key",), "replace")),))
+    peer, texts = cluster.peers["a"], [params(key=key, number=number) for number, key in enumerate("abaa")]
+    calls = [Enqueue("last", [(JobId(number), text)]) for number, text in enumerate(texts, 1)]
+    log = next(log for log in peer.engine.status.shards if log.name == "delayed")
+    index = log.last_index
+    answers = answers_of(cluster, peer, ask_merged(peer, calls), calls)
+    assert answers == [Accepted([JobId(1)]), Accepted([JobId(2)]), *[Accepted([JobId(1)], True)] * 2]
+    assert log.last_index == index + 1
+    assert log.shard.record_of(JobId(1)).params == texts[3]
+    assert [event.dropped for event in peer.events_of(JobMerged)] == [texts[0], texts[2]]
 
 
 def test_full_owner_refuses_only_the_jobs_that_do_not_fit() -> None:

@@ -80,7 +80,7 @@ def _insert_records(shard: ShardParts, entry: Put) -> None:
         record.row = row if header.key else 0
         _index(shard, record)
     if state is JobState.READY:
-        own_headers = entry.columns and dict(zip(jobs, headers, strict=True))
+        own_headers = None if entry.columns is None else dict(zip(jobs, headers, strict=True))
         shard.queue.enqueue_ready(entry.header, jobs, front=_goes_first(entry.header), own_headers=own_headers)
     if entry.keyed:
         shard.jobs.keyed.update(jobs)
