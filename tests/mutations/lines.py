@@ -53,6 +53,10 @@ LINES: dict[str, LineMutation] = {
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold_rules", "log.append(HoldEnded(cleared))", "pass", "small"
     ),
+    # --- columns ---
+    "columns: all jobs of an entry get the key of the first": LineMutation(
+        "P1", "schema.columns", "map(UniqueKey, self.unique,", "map(UniqueKey, self.unique[:1] * count,", "changing"
+    ),
     # --- messages and children ---
     "cleanup: a cancelled suspended job gets no cleanup job": LineMutation(
         "P1", "dispatch.failure_handlers", "Status.SKIPPED, Status.CANCELLED)", "Status.SKIPPED)", "mail"
