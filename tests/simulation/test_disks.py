@@ -91,7 +91,7 @@ def test_batch_is_written_once_if_the_process_ends_while_it_handles_a_full_disk(
 
     written: list[list[Persist]] = []
     journal = SimJournalThread(
-        disk, Random(0), lambda _, action: events.append(action), int, written.append, end_process, int, int
+        disk, Random(0), lambda _, action: events.append(action), int, written.append, int, end_process, int, int
     )
     journal.append(Persist(1, [ClusterMetadata([], None)]))
     events.pop()()

@@ -25,7 +25,8 @@ def test_seeds_use_every_feature_without_a_flag() -> None:
 def test_features_do_not_change_the_cluster_or_the_faults_of_a_seed() -> None:
     for seed in range(20):
         plain, full = Simulation(seed, features=()), Simulation(seed, features=ALL_FEATURES)
-        assert (plain.scenario, plain.options, plain.disks) == (full.scenario, full.options, full.disks)
+        disks = plain.disks if plain.disks is None or plain.scenario.idle else plain.disks.with_syncs()
+        assert (plain.scenario, plain.options, disks) == (full.scenario, full.options, full.disks)
 
 
 def test_required_feature_is_added_to_the_drawn_features() -> None:
@@ -65,6 +66,7 @@ def test_small_profile_draws_shared_directories_limits_and_deploys() -> None:
         "steps",
         "messages",
         "children",
+        "syncs",
     }
     assert () in drawn
 

@@ -33,7 +33,7 @@ def test_config_schema_describes_every_setting(capsys: Capture) -> None:
     assert [*properties] == [*SETTINGS]
     assert all(entry["description"] for entry in properties.values())
     assert (properties["workers"]["type"], properties["workers"]["minimum"]) == ("integer", 0)
-    assert properties["durability"]["enum"] == ["memory", "process", "power"]
+    assert properties["durability"]["enum"] == ["auto", "memory", "process", "power"]
     assert properties["insecure"]["type"] == "boolean"
     assert properties["join"]["anyOf"][1]["items"] == {"type": "string"}
     assert schema["additionalProperties"] is False
