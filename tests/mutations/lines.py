@@ -159,6 +159,18 @@ LINES: dict[str, LineMutation] = {
     "a recovery adds the jobs of the intake that have finished": LineMutation(
         "P9", "journal.intake", "return max([0, *positions, *[put.position for put in puts]])", "return 0", "intake"
     ),
+    "a takeover ignores the witnessed records": LineMutation(
+        "P1", "replication.backup", "            self.absorb(records)\n", "", "witness"
+    ),
+    "a restart ignores the witnessed records": LineMutation(
+        "P1", "recovery", "replica.absorb(unread_records(contents, segment))", "pass", "witness in a blackout"
+    ),
+    "a witness confirms records that it has not stored": LineMutation(
+        "P1", "api.witness", "replica.witnessed.add(record, self.serial)", "pass", "witness"
+    ),
+    "a copy without the witnessed records includes them": LineMutation(
+        "P1", "schema.copies", "self.included_position < queried.intake_position", "False", "witness"
+    ),
     "a job is accepted locally although a member has another disk": LineMutation(
         "P1",
         "api.intake",
@@ -213,8 +225,8 @@ LINES: dict[str, LineMutation] = {
     "an enqueue is accepted before it is replicated": LineMutation(
         "P1",
         "replication.log",
-        "return self.commit_index(replica_count) >= self.shard.last_index",
-        "return True",
+        "if not waiters and self._index_for(replica_count, must_be_durable) >= self.shard.last_index:",
+        "if True:",
         "far",
     ),
     "a job starts before it is replicated": LineMutation(

@@ -90,6 +90,7 @@ SILENT_BACKUP = Scenario(nodes=2, hosts=2, profile="wan", faults={"split": 4_000
 """Partitions between two nodes that declare each other dead so late that an enqueue times out first."""
 
 ONE_HOST = Scenario(nodes=2, hosts=1, profile="fast")
+TWO_HOSTS = Scenario(nodes=3, hosts=2, profile="fast")
 POWER_CUTS = DiskScenario(outages={"power cut": 2_500})
 
 SCENARIOS = {
@@ -122,6 +123,8 @@ SCENARIOS = {
     "intake": replace(DEATHS, faults={"crash": 2_000}),
     "power cuts": ONE_HOST,
     "power cuts with an intake": ONE_HOST,
+    "witness": TWO_HOSTS,
+    "witness in a blackout": TWO_HOSTS,
     "stopping": STOPS,
     "deaths in parts": DEATHS,
     "unreplicated": SILENT_BACKUP,
@@ -142,6 +145,8 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "shared": ("shared",),
     "intake": ("shared",),
     "power cuts": ("syncs",),
+    "witness": ("syncs",),
+    "witness in a blackout": ("syncs",),
     "power cuts with an intake": ("syncs", "shared"),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
@@ -156,6 +161,8 @@ DISKS = {
     "intake": DiskScenario(share=1.0),
     "power cuts": POWER_CUTS,
     "power cuts with an intake": POWER_CUTS,
+    "witness": DiskScenario(outages={"power cut of a host": 3_000}),
+    "witness in a blackout": POWER_CUTS,
 }
 """The disks of the scenarios that have some."""
 
@@ -170,5 +177,8 @@ def create(name: str, seed: int) -> Simulation:
     if name == "deaths in parts":
         options = SimOptions.draw(Random(seed), seed)
         options = replace(options, limits=replace(options.limits, backups=1, at_once_count=0, chunk_bytes=1))
+    if name.startswith("witness"):
+        options = SimOptions.draw(Random(seed), seed)
+        options = replace(options, limits=replace(options.limits, backups=1, majority=False))
     disks = DISKS.get(name, "none")
     return Simulation(seed, options=options, scenario=SCENARIOS[name], disks=disks, features=FEATURES.get(name, ()))

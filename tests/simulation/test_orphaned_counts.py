@@ -47,7 +47,10 @@ def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s, sca
         monkeypatch.setattr(f"zhero.core.api.listing.{name}", scan_count)
     script = Script("a", "b", tasks=[WORK], workers=0, limits=Limits(at_once_count=0, chunk_bytes=5))
     script.form_cluster("a", "b")
-    jobs = [script.enqueue("a", WORK, delay_s=delay_s) for _ in range(30)]
+    jobs = []
+    for _ in range(30):
+        jobs.append(script.enqueue("a", WORK, delay_s=delay_s))
+        script.wait(seconds=0.5)  # The listing sorts by time, and two nodes agree on it only to a few milliseconds.
     source, counts, listings = script.node("a"), [], []
     script.send("a", Leave(10_000))
     while not source.has_exited:

@@ -124,7 +124,7 @@ class Peer:
             codec=replace(CODEC, calendar=cluster.calendar),
             pools=pools,
         )
-        self.engine.intake.is_enabled = True
+        self.engine.intake.is_enabled = self.engine.witness.is_enabled = True
         self.reads_intake = True  # If false, the jobs that are accepted locally stay in the intake.
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
@@ -178,10 +178,11 @@ class Peer:
 
     def _accept_locally(self, call: Enqueue) -> bool:
         intake = self.engine.intake
-        if self.reads_intake and intake.needs_review(call):
+        if self.reads_intake and intake.is_shared and intake.needs_review(call, self.clock_ms):
             self.do(self.engine.disk.handle_intake)
         admitted = intake.prepare(call, self.clock_ms)
-        if self.disk is None or admitted is None or not intake.add(admitted):
+        # A test of the witness passes the records on itself.
+        if self.disk is None or admitted is None or admitted.grant.witness is not None or not intake.add(admitted):
             return False
         self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial)
         if self.reads_intake:

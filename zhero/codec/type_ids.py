@@ -31,6 +31,8 @@ TYPE_IDS: dict[type, int] = {
     messages.SnapshotChunk: 22,
     messages.AppendEntries: 23,
     messages.ReplicaAck: 24,
+    messages.IntakeRecords: 128,
+    messages.IntakeAck: 129,
     messages.BackupList: 25,
     messages.DropReplica: 26,
     messages.ReplicaPosition: 27,

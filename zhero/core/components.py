@@ -39,6 +39,7 @@ from .api.schedule_calls import ScheduleCalls
 from .api.tasks import TaskTables
 from .api.transfers import Transfers
 from .api.wait_reasons import WaitExplainer
+from .api.witness import Witness
 from .codec import Codec
 from .dispatch.primary.dispatcher import Dispatcher
 from .dispatch.primary.dispositions import Dispositions
@@ -385,6 +386,7 @@ class Components:
             self.effects,
             admission,
         )
+        self.witness = Witness(self.members, self.replicas, self.moves, self.journal, self.effects)
         self.job_calls = JobCalls(
             self.members,
             self.shards,

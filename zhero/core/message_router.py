@@ -110,6 +110,8 @@ class MessageRouter:
             parts.placement.handlers[ShardMoved](sender, message, now_ms)
 
         def handle_query(sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+            if parts.intake.waiting:  # The sender may have witnessed these jobs, and would take them over.
+                parts.intake.take(now_ms)
             if message.shard_id.name == "delayed":
                 parts.overrides.supply_owner(sender)
             parts.placement.handlers[QueryAssignments](sender, message, now_ms)

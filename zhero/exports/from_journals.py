@@ -23,17 +23,18 @@ from ..codec.search import ParamsSearch
 from ..codec.values import decode
 from ..core.failover.shard_merge import ShardMerge
 from ..core.jobs.apply.moves import remove_jobs
+from ..core.jobs.intake_records import absorb_records
 from ..core.jobs.lineage import has_had
 from ..core.jobs.shard import Shard
 from ..core.jobs.snapshot import export_all, export_jobs, export_lineage, export_schedules
-from ..core.journal.intake import unread_records, without_known_jobs
+from ..core.journal.intake import unread_records
 from ..core.limits import NUMBER_MAX, Limits
 from ..core.membership.overrides import Overrides
 from ..core.membership.pauses import Pauses
 from ..core.recovery import imported_sources, rebuild_shard
 from ..core.replication.log import ShardLog
 from ..core.rules.search import TextSearch
-from ..core.schema.entries import Imported, Put
+from ..core.schema.entries import Imported
 from ..core.schema.ids import JobId
 from ..core.schema.journal import StoredSegment
 from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
@@ -147,8 +148,8 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
     longest: dict[ShardId, _Copy] = {}
     for copy in sorted(candidates, key=lambda copy: (copy.shard.last_index, not copy.segment.is_replica)):
         longest[copy.segment.shard_id] = copy
-    for copy in candidates:  # The longest copy may be a replica, which lacks the same jobs or fewer.
-        _add_intake(longest[copy.segment.shard_id].shard, unread_records(copy.journal.contents, copy.segment))
+    for copy in candidates:  # The primary and its witness may each have records that the longest copy lacks.
+        absorb_records(longest[copy.segment.shard_id].shard, unread_records(copy.journal.contents, copy.segment))
     # A damaged copy has no index, but it can have jobs that were never replicated.
     chosen = [*longest.values(), *[copy for copy in candidates if copy.segment.is_damaged]]
     target = ShardLog(Shard(kind, NO_PRIMARY, 1, _UNBOUNDED))
@@ -164,15 +165,6 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
         merge.finish(now_ms)
         progress("merging", number, len(chosen))
     return target.shard
-
-
-def _add_intake(shard: Shard, records: list[Put]) -> None:
-    """Add the jobs of the intake that a copy has never had. They are not entries of its log."""
-    last_index = shard.last_index
-    records = [put for put in records if put.position > shard.lineage.known.get(put.log_id, 0)]
-    for put in without_known_jobs(records, shard.known_jobs):
-        shard.apply(put)
-    shard.last_index = last_index
 
 
 def _without(chunk: Chunk, jobs: set[JobId]) -> Chunk:

@@ -261,5 +261,11 @@ DISK_SITUATIONS = (
     "disk repaired",
     "due time kept over a blackout",
     "completion stored before a blackout",
+    "job accepted by a witness",
+    "records of several calls witnessed",
+    "message of a witness lost",
+    "call of a client stored in the intake",
+    "call repeated without the witness",
+    "primary killed before it took a witnessed job",
 )
 """Situations that must occur at least once if `COVERAGE_MIN_SEEDS` or more of the simulations have disks."""

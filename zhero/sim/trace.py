@@ -65,6 +65,9 @@ _JOB_BITS_MIN = 64  # job ids have 128 bits, and no other integer in a trace com
 
 ACCEPTED_LOCALLY = "accepted_locally"
 """The method of a step in which a caller writes to the intake. The event loop takes no part in it."""
+SENT_TO_WITNESS, WITNESSED = "sent_to_witness", "witnessed"
+"""The methods of the two steps in which a caller writes to the intake, and returns after the reply of the witness."""
+CALLER_STEPS = (ACCEPTED_LOCALLY, SENT_TO_WITNESS, WITNESSED)
 
 
 @dataclass(slots=True)

@@ -22,10 +22,12 @@ from msgpack import packb, unpackb
 
 from zhero.codec import frames as wire
 from zhero.codec.encodings import RUN_MAX_COUNT
+from zhero.codec.records import packer
 from zhero.codec.type_ids import TYPE_IDS
 from zhero.core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
 from zhero.core.schema.columns import Columns
 from zhero.core.schema.constraints import LimitHistory, LimitPause, LimitSpec, RateLimiterState, UniqueKey, UniqueRule
+from zhero.core.schema.copies import CopyInfo, CopyState
 from zhero.core.schema.entries import (
     Adopted,
     Assigned,
@@ -102,6 +104,8 @@ from zhero.core.schema.messages import (
     HandoffAccepted,
     HandoffChunk,
     HandoffRefused,
+    IntakeAck,
+    IntakeRecords,
     JobsInLine,
     JobsRejected,
     JobsTransferred,
@@ -509,6 +513,8 @@ MESSAGES: list[Message] = [
     TransferJobs(Chunk(records=[RECORD], epoch=3), 1_800_000_000_500),
     JobsTransferred([JOB]),
     JobsInLine([JOB], True),
+    IntakeRecords(SHARD_ID, [Put(HEADER, [(JOB, b"\x80")], 1_800_000_000_100, log_id=2**62, position=7)]),
+    IntakeAck(SHARD_ID, 7),
 ]
 ENTRIES: list[Entry] = [
     Put(HEADER, [(JOB, b"\x80"), (JobId(8), b"")], 1_800_000_000_100, 1_800_000_030_100, True, True, columns=COLUMNS),
@@ -563,7 +569,7 @@ def test_each_message_type_has_a_unique_number() -> None:
     kinds = {*get_args(Message), *get_args(Call), *get_args(Answer), *get_args(Entry)}
     assert kinds - {StepCompleted} == TYPE_IDS.keys()  # `StepCompleted` is encoded as `RetryAt`.
     assert len(set(TYPE_IDS.values())) == len(TYPE_IDS)
-    assert all(0 <= number < 128 for number in TYPE_IDS.values())  # Each number fits into one byte.
+    assert all(0 <= number < 256 for number in TYPE_IDS.values())  # All numbers of one byte are taken.
 
 
 def test_test_data_includes_a_sample_of_each_message_type() -> None:
@@ -611,6 +617,14 @@ def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
         kind = type(message.entries[0])
     assert path.name.startswith(f"{TYPE_IDS[kind]:02}_{kind.__name__}.")
     assert extends(unpackb(golden[3:]), row_of(frame))
+
+
+def test_description_of_a_copy_ends_with_the_positions_in_the_intake() -> None:
+    pack, unpack = packer(CopyInfo, "copy")
+    copy = CopyInfo(SHARD_ID, CopyState.FROZEN, 40, 39, False, True, 7, 6)
+    row = unpackb(pack(copy))
+    assert row[1:] == ["frozen", 40, 39, False, True, 7, 6]
+    assert unpack(packb(row[:-2])) == replace(copy, intake_position=0, included_position=None)  # from zhero 0.5.0
 
 
 def extends(earlier: Any, row: Any) -> bool:

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.pacing import BATCH_MS, GAP_MS, INTAKE_MS, Pacing
+from zhero.core.pacing import BATCH_MS, GAP_MS, INTAKE_MS, INTERVAL_MAX_MS, Pacing
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import AppendEntries, AssignJobs
 from zhero.core.schema.requests import Accepted, AwaitResult
@@ -110,18 +110,60 @@ def test_nothing_is_delayed_while_a_caller_waits_for_a_result():
     assert not postpones_work(cluster, primary, COUNT)
 
 
-def read_intake_often(pacing, calls_count):
+def enqueue_in_turn(cluster, peer, count, pause_ms):
+    """Make each enqueue `pause_ms` after the previous one was accepted, and return the time of each job's enqueue."""
+    enqueued = {}
+    for _ in range(count):
+        (job,) = peer.put("t")
+        enqueued[job] = cluster.now_ms
+        while peer.answer is None:
+            cluster.run(1)
+        cluster.run(pause_ms)
+    return enqueued
+
+
+@pytest.mark.parametrize("delay_ms", [2, 4, 8])
+def test_busy_host_still_assigns_jobs_in_batches(delay_ms):
+    cluster, primary, _ = two_nodes()
+    cluster.latency_ms = delay_ms // 2  # Every process and the caller wait for a processor.
+    enqueue_in_turn(cluster, primary, 40, delay_ms + 2)
+    cluster.frames.clear()
+    enqueued = enqueue_in_turn(cluster, primary, COUNT, delay_ms + 2)
+    cluster.run(100)
+    assert len(messages(cluster, AppendEntries)) <= 1.1 * COUNT
+    assert len(messages(cluster, AssignJobs)) <= COUNT / 2
+    waits_ms = [started.at_ms - enqueued[started.run.job] for started in cluster.runs_of(enqueued)]
+    assert len(waits_ms) == COUNT
+    assert max(waits_ms) <= 2 * INTERVAL_MAX_MS
+
+
+def test_intervals_shrink_again_when_the_rounds_are_fast():
+    pacing, intervals_ms = Pacing(8), []
+    for duration_ms in (1_000, 0):
+        for _ in range(30):
+            pacing.record_round(duration_ms)
+        intervals_ms.append(pacing.intake_ms)
+    assert intervals_ms == [INTERVAL_MAX_MS, INTAKE_MS]
+
+
+def read_intake_often(pacing, calls_count, waiting_share=0):
     """Read the intake as the runtime does, and return whether the load was steady after each read."""
     now_ms, were_steady = 1_000, []
     for _ in range(100):
-        pacing.record_intake(now_ms, calls_count)
+        pacing.record_intake(now_ms, calls_count, round(waiting_share * pacing.intake_ms))
         were_steady.append(pacing.is_steady(now_ms))
-        now_ms += INTAKE_MS if were_steady[-1] else 1
+        now_ms += pacing.intake_ms if were_steady[-1] else 1
     return were_steady
 
 
 def test_intake_with_many_calls_is_read_at_intervals():
     assert all(read_intake_often(Pacing(8), 20)[1:])
+
+
+@pytest.mark.parametrize(("waiting_share", "interval_ms"), [(0.3, INTAKE_MS), (0.8, INTERVAL_MAX_MS)])
+def test_intake_is_read_less_often_only_if_its_callers_never_pause(waiting_share, interval_ms):
+    read_intake_often(pacing := Pacing(8), 50, waiting_share)
+    assert pacing.intake_ms == interval_ms
 
 
 def test_caller_that_waits_for_each_job_rarely_waits_for_the_next_read():

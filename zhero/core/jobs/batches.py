@@ -1,5 +1,6 @@
 """The size of log entries: large batches of jobs are split to fit into network frames, and single jobs are joined."""
 
+from dataclasses import replace
 from itertools import accumulate, pairwise
 
 from ..schema.columns import columns_of, shared_part
@@ -52,8 +53,7 @@ def join_records(puts: list[Put], *, uses_columns: bool) -> list[Put]:
             joined[-1][1].append(header)
             free_bytes -= size
         else:
-            put.jobs = [*put.jobs]  # The caller still uses its list.
-            joined.append((put, [header]))
+            joined.append((replace(put, jobs=[*put.jobs]), [header]))  # The caller may still send its record.
             free_bytes = PART_BYTES - size
     for put, headers in joined:
         if len(headers) > 1 and put.header.is_unshared:

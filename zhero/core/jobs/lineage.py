@@ -52,6 +52,7 @@ def log_id_of(shard_id: ShardId) -> int:
     return int.from_bytes(digest) >> 1 or 1
 
 
+@lru_cache(maxsize=256)
 def intake_log_id(shard_id: ShardId) -> int:
     """Return the id under which origins and `Lineage.known` refer to the intake of a shard's log."""
     return job_mark(JobId(1), log_id_of(shard_id))

@@ -3,17 +3,13 @@
 An intake counts as a log of its own. Its records have consecutive positions, and a job's position is its origin (see
 `jobs/lineage.py`). Every copy of the shard therefore knows how much of the intake it includes:
 
-- A recovery adds the records beyond the position of the stored shard.
+- A recovery adds the records beyond the position of the stored shard, or of the stored replica on a witness.
 - If the journal was behind, a backup may have had some of those jobs, and may have finished them. The merge with that
   copy removes them, like any other finished job.
 """
 
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import replace
-
 from ..jobs.lineage import intake_log_id
 from ..schema.entries import Imported, Put
-from ..schema.ids import JobId
 from ..schema.journal import JournalContents, StoredSegment
 
 
@@ -22,7 +18,7 @@ def unread_records(contents: JournalContents, segment: StoredSegment) -> list[Pu
 
     If no segment has the id of an intake, its shard has received all records and has then moved or changed its id.
     """
-    if segment.is_replica or not (records := contents.intakes.get(segment.shard_id)):
+    if not (records := contents.intakes.get(segment.shard_id)):
         return []
     position, unread = _position(segment, intake_log_id(segment.shard_id)), list[Put]()
     for put in records:
@@ -51,22 +47,6 @@ def salvage_records(contents: JournalContents) -> None:
                 segment = StoredSegment(0, shard_id, False, 0, shard_id.primary, 1, 0)
                 contents.segments.append(segment)
             segment.entries += unread
-
-
-def without_known_jobs(puts: list[Put], known_among: Callable[[Collection[JobId]], Iterable[JobId]]) -> list[Put]:
-    """Remove the jobs of repeated calls. A record without jobs stays, because it advances the position."""
-    jobs = {job: None for put in puts for job, _ in put.jobs}
-    seen = set(known_among(jobs))
-    if not seen and len(jobs) == sum([len(put.jobs) for put in puts]):
-        return puts
-    filtered: list[Put] = []
-    for put in puts:
-        filtered.append(replace(put, jobs=[]))
-        for job, params in put.jobs:
-            if job not in seen:
-                seen.add(job)
-                filtered[-1].jobs.append((job, params))
-    return filtered
 
 
 def _position(segment: StoredSegment, log_id: int) -> int:

@@ -9,6 +9,7 @@ from ..rounds import Rounds
 from ..schema.effects import Effect
 from ..schema.members import Incarnation, ProbeResult
 from ..schema.messages import Frame
+from ..schema.requests import ClientRequest, Enqueue
 
 
 class NetworkPort:
@@ -35,6 +36,21 @@ class NetworkPort:
         """Record that the `Preload` effect with the given ticket is complete."""
         send_held_message = self._parts.effects.preloads.pop(ticket)
         return self._rounds.cluster_input(now_ms, send_held_message)
+
+    def enqueue_of_client(self, frame: Frame, now_ms: int) -> tuple[int, Enqueue] | None:
+        """Return the reference number and the call of a frame, if the intake may take it in place of `receive`."""
+        parts, members, sender = self._parts, self._parts.members, frame.sender
+        match frame.messages:
+            # A client may repeat a call on another node, and only the owner recognizes a repeated delayed job.
+            case [ClientRequest(ref, Enqueue(delay_ms=0, merged=None) as call)] if not parts.draining.is_active:
+                is_client = not (frame.reliable or sender in members.members or sender in members.departed)
+                is_for_this_node = frame.to in (None, members.local.incarnation)
+                if is_client and is_for_this_node and parts.membership.release_gate.screen(sender, frame.messages):
+                    parts.draining.handle_client_activity(sender, now_ms)
+                    return ref, call
+            case _:
+                pass
+        return None
 
     @property
     def heartbeat_ms(self) -> int:

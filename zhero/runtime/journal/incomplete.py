@@ -21,7 +21,7 @@ def convert(folder: Path, contents: JournalContents) -> list[JournalOp]:
         return []
     steps: list[JournalOp] = []
     for segment in contents.segments:
-        if records := unread_records(contents, segment):  # A replica has no intake.
+        if records := unread_records(contents, segment):  # In those releases, a replica has none.
             segment.entries += records
             steps.append(AppendToSegment(segment.segment, [*records]))
         segment.is_replica = True

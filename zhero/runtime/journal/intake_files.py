@@ -36,6 +36,8 @@ from .payload_files import PayloadFiles
 from .payload_format import PayloadMissing
 
 MARKER_BYTES = 4
+WITNESSED_SUFFIX = ".witnessed"
+"""The end of the name of a file with the records of another node's shard (see `witness_files.py`)."""
 SHARED_HEADERS_MAX_COUNT = 1_000
 """How many encoded headers a writer keeps."""
 _PREFIX = struct.Struct(f"<{MARKER_BYTES}sIIQ")
@@ -114,7 +116,7 @@ def read_intakes(
 
     for path in intake_paths(folder):
         try:
-            node, boot, rejoin_count, term, marker = path.name.split("-")
+            node, boot, rejoin_count, term, marker = path.name.removesuffix(WITNESSED_SUFFIX).split("-")
             primary = Incarnation(NodeId(bytes.fromhex(node)), int(boot), int(rejoin_count))
             shard_id, marker_bytes = ShardId("own", primary, int(term)), bytes.fromhex(marker)
         except ValueError:  # Another program has created the file.

@@ -1,4 +1,4 @@
-"""Outgoing connections: one send-only DEALER socket per member, and temporary sockets for other addresses such as
+"""Outgoing connections: one DEALER socket per member, and temporary sockets for other addresses such as
 seeds.
 
 A connection is opened only when there is a frame to send, because a handshake costs milliseconds of CPU time. If the
@@ -7,8 +7,8 @@ peer of a temporary connection becomes a member, that connection is reused.
 Sending never blocks. If a socket's queue is full, the frame is dropped and counted. The engine resends the messages
 that must not be lost.
 
-The only expected reply on these sockets is `Rejected`, which a node of another cluster or version sends. All other
-input is dropped.
+The only expected replies on these sockets are the `IntakeAck` of a witness, and `Rejected`, which a node of another
+cluster or version sends. All other input is dropped.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ import zmq
 from ...cluster.secrets import Keyring
 from ...codec import frames as wire
 from ...core.schema.members import Incarnation
-from ...core.schema.messages import Rejected
+from ...core.schema.messages import Frame, IntakeAck, Rejected
 from ...views.log import sanitize_untrusted
 from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, new_socket
 from .watched import WatchedSocket
@@ -48,7 +48,7 @@ RejectionHandler = Callable[[str, str], None]
 
 
 class _Dealer:
-    """A send-only connection to one endpoint."""
+    """A connection to one endpoint."""
 
     def __init__(self, socket: WatchedSocket, endpoint: str, monitor: HandshakeMonitor | None) -> None:
         self.endpoint = endpoint
@@ -91,6 +91,7 @@ class PeerConnections:
         tag: The bytes that identify the cluster in every frame.
         keyring: The keys for connecting to members.
         on_rejected: Called once for each endpoint whose node has another cluster name, version or secret.
+        on_ack: Called with each frame in which a witness replies.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class PeerConnections:
         rng: Random,
         drop: DropCounter,
         on_rejected: RejectionHandler,
+        on_ack: Callable[[Frame], None],
     ) -> None:
         self._context = context
         self._tag = tag
@@ -108,16 +110,20 @@ class PeerConnections:
         self._rng = rng
         self._drop = drop
         self._on_rejected = on_rejected
+        self._on_ack = on_ack
         self._reported: set[str] = set()  # endpoints whose rejection was reported; cleared when full
         self._peers: dict[Incarnation, _Dealer] = {}
-        # Endpoint and key of members without a connection yet.
-        self._unconnected: dict[Incarnation, tuple[str, str]] = {}
+        self._addresses: dict[Incarnation, tuple[str, str]] = {}  # the endpoint and key of each member
         # Temporary connections by endpoint and key, least recently used first.
         self._temporary: dict[tuple[str, str], _Dealer] = {}
         self._refusal_counts: dict[str, Counter[str]] = {}  # endpoint -> key -> failed handshakes
 
     def __contains__(self, incarnation: Incarnation) -> bool:
-        return incarnation in self._peers or incarnation in self._unconnected
+        return incarnation in self._addresses
+
+    def address_of(self, incarnation: Incarnation) -> tuple[str, str] | None:
+        """Return the endpoint and the key of a member, or None. Any thread may call this method."""
+        return self._addresses.get(incarnation)
 
     def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
         """Register a member, or change its endpoint. The connection is opened when the first frame is sent.
@@ -129,18 +135,19 @@ class PeerConnections:
         if existing is not None and existing.endpoint == endpoint:
             return
         self.disconnect(incarnation)
-        self._unconnected[incarnation] = endpoint, key
+        self._addresses[incarnation] = endpoint, key
 
     def _open_connection(self, incarnation: Incarnation) -> _Dealer | None:
         """Open the connection to a member. Return None if no file descriptor is left; the next send tries again."""
-        address = self._unconnected[incarnation]
+        address = self._addresses[incarnation]
         try:
             dealer = self._reuse_temporary(address) or self._new_dealer(*address)
         except zmq.ZMQError:
             self._drop("no descriptor left")
             return None
-        del self._unconnected[incarnation]
-        if dealer is not None:
+        if dealer is None:
+            del self._addresses[incarnation]
+        else:
             self._peers[incarnation] = dealer
         return dealer
 
@@ -162,7 +169,7 @@ class PeerConnections:
 
     def disconnect(self, incarnation: Incarnation) -> None:
         """Close the connection to a member, and give queued frames a moment to be sent."""
-        self._unconnected.pop(incarnation, None)
+        self._addresses.pop(incarnation, None)
         dealer = self._peers.pop(incarnation, None)
         if dealer is not None:
             dealer.close()
@@ -171,7 +178,7 @@ class PeerConnections:
         """Send encoded frames to a member. Return False if the receiver is not registered."""
         dealer = self._peers.get(to)
         if dealer is None:
-            if to not in self._unconnected:
+            if to not in self._addresses:
                 return False
             dealer = self._open_connection(to)
         if dealer is not None:
@@ -208,7 +215,7 @@ class PeerConnections:
         for dealer in (*self._peers.values(), *self._temporary.values()):
             dealer.close()
         self._peers.clear()
-        self._unconnected.clear()
+        self._addresses.clear()
         self._temporary.clear()
 
     def _close_temporary(self, address: tuple[str, str]) -> None:
@@ -245,11 +252,19 @@ class PeerConnections:
         return None
 
     def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
-        """Count a reply on a send-only connection as dropped, and report it if it is a rejection."""
+        """Pass the reply of a witness on. Count any other reply as dropped, and report it if it is a rejection."""
         if not parts:
             return
+        try:
+            frame = wire.decode(parts[0], self._tag)
+        except wire.WireError as error:
+            reason = None if isinstance(error, wire.WireInvalid) else str(error)
+        else:
+            if frame.messages and type(frame.messages[0]) is IntakeAck:
+                self._on_ack(frame)
+                return
+            reason = next((sanitize_untrusted(it.reason) for it in frame.messages if isinstance(it, Rejected)), None)
         self._drop("answer to a member")
-        reason = self._rejection_reason(parts)
         if reason is not None:
             self._report_rejection(endpoint, reason)
 
@@ -266,15 +281,3 @@ class PeerConnections:
             self._reported.clear()
         self._reported.add(endpoint)
         self._on_rejected(endpoint, reason)
-
-    def _rejection_reason(self, parts: list[bytes]) -> str | None:
-        """Return the reason if a reply is a rejection or comes from another cluster or version, or else None."""
-        try:
-            frame = wire.decode(parts[0], self._tag)
-        except wire.WireInvalid:
-            return None
-        except wire.WireError as error:
-            return str(error)
-        return next(
-            (sanitize_untrusted(message.reason) for message in frame.messages if isinstance(message, Rejected)), None
-        )

@@ -24,7 +24,7 @@ from ..environment.network import SimNetwork
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..tasks import SimTask
-from ..trace import ACCEPTED_LOCALLY, InvariantViolation, TraceStep
+from ..trace import ACCEPTED_LOCALLY, SENT_TO_WITNESS, InvariantViolation, TraceStep
 from .broadcasts import BroadcastChecker
 from .changes import ChangeChecker
 from .checkpoints import CheckpointChecker
@@ -219,9 +219,7 @@ class ClusterChecker:
             elif isinstance(call, SetLimit):
                 self.override_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted) and not isinstance(call, SendMail | TendChildren):
-                self.precondition_checker.on_accepted(
-                    node, answer, step.at_us, is_local=step.method == ACCEPTED_LOCALLY
-                )
+                self.precondition_checker.on_accepted(node, answer, step.at_us, step.method)
                 self.placement_checker.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit):
@@ -302,7 +300,7 @@ class ClusterChecker:
 
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job and no new message. Running jobs may still finish."""
-        if step.method == ACCEPTED_LOCALLY:
+        if step.method in (ACCEPTED_LOCALLY, SENT_TO_WITNESS):
             raise InvariantViolation(f"P7: {node.address} accepted a job locally while its disk is full")
         for _, entry in step.entries:
             # Existing schedules keep running, a job that fails gets its handler, and one that ends leaves its parcels

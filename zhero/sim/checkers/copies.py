@@ -1,7 +1,8 @@
 """Tracks which jobs have lost their last copy, so that the loss of any other job is a violation (guarantee P1).
 
-A *copy* of a job is in a shard of a live process, in a complete replica on a live process, or in a journal that a
-process reads later. An incomplete snapshot and a frame in flight are not copies, because no node can take them over.
+A *copy* of a job is in a shard of a live process, in or beside a complete replica on a live process, or in a journal
+that a process reads later. An incomplete snapshot and a frame in flight are not copies, because no node can take them
+over.
 
 A fault can destroy copies only by ending a process. A journal matters only when a process reads it, so a disk that was
 damaged, lost its latest writes or was never used again needs no special case: the job is simply not found again.
@@ -49,8 +50,7 @@ class JobCopies:
 
     def on_exit(self, node: SimNode, processes: Collection[SimNode]) -> None:
         """Record the jobs of which the exiting process had the last copy in memory."""
-        waiting = {job for call in node.engine.intake.waiting for put in call.puts for job, _ in put.jobs}
-        self._record_unless_copied(jobs_in_memory(node) | waiting, processes)
+        self._record_unless_copied(jobs_in_memory(node) | waiting_jobs(node), processes)
         survivors = [jobs_in_memory(other, "delayed") for other in processes if not other.has_exited]
         self._destroyed_in_delayed |= jobs_in_memory(node, "delayed").difference(*survivors)
 
@@ -99,7 +99,19 @@ def jobs_in_memory(node: SimNode, shard_name: str | None = None) -> set[JobId]:
     """Return the unfinished jobs and failed jobs in a process's shards and complete replicas, or in one kind."""
     shards = [log.shard for log in node.engine.status.shards]
     shards += [replica.shard for _, replica in node.engine.status.replicas if replica.is_in_sync]
-    return _jobs_in_shards(shard for shard in shards if shard_name in (None, shard.name))
+    jobs = _jobs_in_shards(shard for shard in shards if shard_name in (None, shard.name))
+    return jobs if shard_name == "delayed" else jobs | witnessed_jobs(node)
+
+
+def waiting_jobs(node: SimNode) -> set[JobId]:
+    """Return the jobs in a process's intake that its engine has not taken yet."""
+    return {job for call in node.engine.intake.waiting for put in call.puts for job, _ in put.jobs}
+
+
+def witnessed_jobs(node: SimNode) -> set[JobId]:
+    """Return the jobs that a process keeps beside its replicas."""
+    records = [put for _, replica in node.engine.status.replicas for put in replica.witnessed.records]
+    return {job for put in records for job, _ in put.jobs}
 
 
 def logs_in_memory(node: SimNode) -> set[int]:

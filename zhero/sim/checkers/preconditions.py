@@ -21,7 +21,8 @@ from ...core.schema.requests import Accepted
 from ...core.schema.values import Run
 from ..processes.node import SimNode
 from ..scenario import Scenario
-from ..trace import InvariantViolation, TraceStep
+from ..trace import ACCEPTED_LOCALLY, WITNESSED, InvariantViolation, TraceStep
+from .copies import waiting_jobs, witnessed_jobs
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory
 from .runs import fault_window_us
@@ -106,7 +107,7 @@ class PreconditionChecker:
         if len(primaries) == 1 and self._lacks_replica(history, primaries[0], history.assigned_us or at_us):
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
 
-    def on_accepted(self, node: SimNode, answer: Accepted, at_us: int, *, is_local: bool) -> None:
+    def on_accepted(self, node: SimNode, answer: Accepted, at_us: int, method: str) -> None:
         """Check that a job is replicated before it is accepted, or is in a journal that all members can recover.
 
         For a batch, check only the last job.
@@ -114,12 +115,15 @@ class PreconditionChecker:
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
-        if is_local:
+        if method == ACCEPTED_LOCALLY:
             self._check_local_acceptance(node, answer)
+        self._coverage["job accepted by a witness"] += method == WITNESSED
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
-        if history is None or len(history.enqueues) != 1 or node.engine.status.shards.find_job(history.job) is None:
+        if history is None or len(history.enqueues) != 1 or history.is_accepted_locally:
             return
-        if history.is_accepted_locally:
+        if node.engine.status.shards.find_job(history.job) is None and history.job not in waiting_jobs(node):
+            return
+        if method == WITNESSED and any(history.job in witnessed_jobs(other) for other in self._live_nodes()):
             return
         if self._lacks_replica(history, node, at_us):
             raise InvariantViolation(f"P1: {node.address} accepted a job before it was replicated", history.job)

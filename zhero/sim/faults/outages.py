@@ -32,9 +32,9 @@ class OutageInjector:
         self._active = False
         self._healed = False
         self._injectors: dict[str, Callable[[], None]] = {
-            "blackout": self._blackout,
-            "power cut": self._power_cut,
-            "power cut of a host": self._power_cut_of_host,
+            "blackout": lambda: self._now_or_after_acceptance(lambda node: self._blackout()),
+            "power cut": lambda: self._now_or_after_acceptance(lambda node: self._power_cut()),
+            "power cut of a host": lambda: self._now_or_after_acceptance(self._power_cut_of_host),
             "slow disk": self._slow_disk,
             "full disk": self._fill_disk,
             "failing sync": self._fail_disk,
@@ -92,6 +92,22 @@ class OutageInjector:
 
     # --- power ----------------------------------------------------------------------------------------------------
 
+    def _now_or_after_acceptance(self, inject: Callable[[SimNode | None], None]) -> None:
+        """Inject an outage now, or when a node has accepted a job that only its intake and its witness have."""
+        nodes = [node for _, node in self._live_nodes() if (grant := node.engine.intake.grant) and grant.witness]
+        if not nodes or self._rng.random() < 0.5:
+            inject(None)
+            return
+
+        def on_witnessed(node: SimNode) -> None:
+            for other in nodes:
+                other.on_witnessed = None
+            if self._active:
+                inject(node)
+
+        for node in nodes:
+            node.on_witnessed = on_witnessed
+
     def _blackout(self) -> None:
         """Kill all processes at the same time. Data that they have written to disk survives."""
         self._coverage["blackout"] += 1
@@ -101,10 +117,10 @@ class OutageInjector:
         self._coverage["power cut"] += 1
         self._kill_and_restart(self._live_nodes(), power=True)
 
-    def _power_cut_of_host(self) -> None:
+    def _power_cut_of_host(self, victim: SimNode | None) -> None:
         live_nodes = self._live_nodes()
         if live_nodes:
-            host = self._rng.choice(live_nodes)[0].host
+            host = self._rng.choice([item for item in live_nodes if victim in (None, item[1])])[0].host
             self._coverage["power cut of a host"] += 1
             self._kill_and_restart(
                 [(address, node) for address, node in live_nodes if address.host == host], power=True

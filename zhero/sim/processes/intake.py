@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from ...core.api.intake import Intake
+from ...core.api.intake import Admitted, Intake
 from ...core.schema.effects import Persist
 from ...core.schema.requests import Enqueue
 from ..environment.disk import SimDisk
@@ -26,21 +26,24 @@ class SimIntake:
         self.rewrites_count = 0
         intake.is_enabled = disk.level != "power"
 
-    def accept(self, call: Enqueue, now_ms: int, read: Callable[[], None]) -> bool:
-        """Store the jobs of a call, and return whether they are accepted. `read` passes them to the engine."""
+    def accept(self, call: Enqueue, now_ms: int, read: Callable[[], None]) -> Admitted | None:
+        """Store the jobs of a call, or return None if the engine must handle it. `read` passes them to the engine."""
         intake, disk, simulation = self._intake, self._disk, self._simulation
         admitted = None if self.rewrites_count else intake.prepare(call, now_ms)
         if admitted is None or not intake.add(admitted):
-            if intake.needs_review(call):
+            if intake.needs_review(call, now_ms):
                 simulation.call_later(0, read)
-            return False
+            return None
         simulation.call_later(simulation.rng.choice(_READ_DELAYS_US), read)
         if disk.is_full or disk.fails:
             simulation.coverage["write to the intake failed"] += 1
             intake.withdraw()
-            return False
-        disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial, simulation.now_us)
-        return True
+            return None
+        grant = admitted.grant
+        disk.append_to_intake(
+            grant.shard_id, admitted.puts, admitted.serial, simulation.now_us, is_on_other_host=grant.is_on_other_host
+        )
+        return admitted
 
     def on_written(self, persists: list[Persist]) -> None:
         """Handle a completed write to the journal. Now and then, remove the records that are no longer needed."""

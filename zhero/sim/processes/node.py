@@ -41,7 +41,7 @@ from ...core.schema.events import DiskFailed, IdentityTaken
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
-from ...core.schema.messages import AssignJobs, Frame
+from ...core.schema.messages import AssignJobs, Frame, IntakeAck, IntakeRecords
 from ...core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -49,6 +49,7 @@ from ...core.schema.requests import (
     Call,
     ChangeSchedule,
     ClientRequest,
+    ClientResponse,
     Enqueue,
     EnqueueResults,
     Leave,
@@ -72,7 +73,7 @@ from ..model.jobs import JobModel
 from ..model.schedules import ScheduleModel
 from ..scenario import Scenario
 from ..tasks import SimTask
-from ..trace import ACCEPTED_LOCALLY, InvariantViolation, TraceStep
+from ..trace import ACCEPTED_LOCALLY, CALLER_STEPS, SENT_TO_WITNESS, WITNESSED, InvariantViolation, TraceStep
 from ..workload import SimOptions
 from .executor import SimExecutor
 from .heartbeat import SimHeartbeat
@@ -81,6 +82,7 @@ from .loop import SimAlarm, SimLoop
 from .observed import ObservedState
 from .pools import SimPools
 from .sockets import SimSockets
+from .witness import SimWitnessCalls, store_records
 
 STEPS_MAX_COUNT = 400_000
 """The maximum number of calls into the engines of all nodes in one simulation.
@@ -246,6 +248,11 @@ class SimNode:
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self._intake = None if disk is None else SimIntake(self.engine.intake, disk, simulation)
+        self.on_witnessed: Callable[[SimNode], None] | None = None  # called when only the intakes have an accepted job
+        self.engine.witness.is_enabled = disk is None or disk.level != "power"
+        self._witness_calls = SimWitnessCalls(
+            self.engine.intake, simulation, clock.now_ms, self._send_records, self._in_thread
+        )
         self.joined_at_us = simulation.now_us if self.engine.status.has_joined else -1
         self.had_seeds = bool(seeds)  # whether it knew any address to contact when it started
         self.is_founder = self.engine.status.has_joined  # whether it started a cluster instead of joining one
@@ -354,11 +361,22 @@ class SimNode:
         self._simulation.observer.on_written(self, persists)
         if self._intake is not None:
             self._intake.on_written(persists)
+        self._remove_witnessed(is_rewrite=any(persist.is_rewrite for persist in persists))
         self._submit_input(
             "persisted",
             ticket,
             lambda now_ms: self.engine.disk.handle_persisted(ticket, now_ms, more=self._report_is_due),
         )
+
+    def _remove_witnessed(self, *, is_rewrite: bool) -> None:
+        """Now and then, remove the records of other primaries that are no longer needed."""
+        assert self.disk is not None
+        witness = self.engine.witness
+        if is_rewrite:
+            witness.forget_files()
+        if self.disk.has_intake and self._simulation.rng.random() < 0.1:
+            self.disk.remove_from_intake(witness.stored_serial, is_witnessed=True)
+            self._submit_input("review_witness", None, self.engine.disk.review_witness)
 
     def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
         self._simulation.coverage[f"disk {fault.value}"] += 1
@@ -403,13 +421,64 @@ class SimNode:
         # The caller has its own thread, so it can continue while the loop is blocked.
         intake = None if self.has_exited or self.is_paused or self._queued_calls_count else self._intake
         if isinstance(call, Enqueue) and intake is not None:
-            is_accepted = intake.accept(call, self.clock.now_ms(), self._read_intake)
-            if is_accepted:
-                reply: list[Effect] = [Reply(ref, Accepted([job for job, _ in call.jobs]))]
-                self._run_step(ACCEPTED_LOCALLY, call, lambda now_ms: reply, calls)
+            reply = Reply(ref, Accepted([job for job, _ in call.jobs]))
+            if self._accept(intake, ref, call, reply, lambda: self._submit_call(ref, call, [])):
                 return
+        self._submit_call(ref, call, calls)
+
+    def _accept(
+        self, intake: SimIntake, caller: Caller, call: Enqueue, reply: Effect, repeat: Callable[[], None]
+    ) -> bool:
+        """Store a call in the intake if possible. `repeat` passes it to the engine, but not to the checkers."""
+        if (admitted := intake.accept(call, self.clock.now_ms(), self._read_intake)) is None:
+            return False
+        if admitted.grant.witness is None:
+            self._run_step(ACCEPTED_LOCALLY, call, lambda now_ms: [reply], [(caller, call)])
+        else:
+            self._run_step(SENT_TO_WITNESS, call, lambda now_ms: [], [(caller, call)])
+            self._witness_calls.confirm(admitted, lambda: self._reply_after_witness(call, reply), repeat)
+        return True
+
+    def _reply_after_witness(self, call: Enqueue, reply: Effect) -> None:
+        self._run_step(WITNESSED, call, lambda now_ms: [reply])
+        if self.on_witnessed is not None and self.engine.intake.waiting and not self.has_exited:
+            self.on_witnessed(self)
+
+    def _receive_request(self, frame: Frame) -> None:
+        """Pass a frame of a client to the intake, or else to the engine."""
+
+        def receive(now_ms: int) -> list[Effect]:
+            return self.engine.receive(frame, now_ms)
+
+        if self._intake is not None and (request := self.engine.network.enqueue_of_client(frame, self.clock.now_ms())):
+            (ref, call), client = request, frame.sender
+            response = ClientResponse(ref, Accepted([job for job, _ in call.jobs]))
+            reply = Send(client, Frame(self.incarnation, client, [response]))
+            if self._accept(
+                self._intake, (client, ref), call, reply, lambda: self._submit_input("call", call, receive)
+            ):
+                self._simulation.coverage["call of a client stored in the intake"] += 1
+                return
+        self._run_step("receive", frame, receive)
+
+    def _submit_call(self, ref: int, call: Call, calls: list[tuple[Caller, Call | AbandonRequest]]) -> None:
         self._queued_calls_count += 1
         self._submit_input("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
+
+    def _send_records(self, frame: Frame) -> None:
+        assert frame.to is not None
+        self._sockets.send(frame.to, frame)
+
+    def _in_thread(self, action: Callable[[], None]) -> None:
+        if self.is_paused:
+            self.loop.submit(action)
+        elif not self.has_exited:
+            action()
+
+    def _store_records(self, frame: Frame) -> list[Effect]:
+        if self._intake is not None and self._intake.rewrites_count:
+            return []
+        return store_records(self.engine.witness, self.disk, frame, self._simulation)
 
     def _read_intake(self) -> None:
         self._submit_input("intake", None, self.engine.disk.handle_intake)
@@ -442,6 +511,15 @@ class SimNode:
 
     def receive(self, frame: Frame) -> None:
         """Pass an incoming frame to the engine."""
+        if frame.messages and type(frame.messages[0]) is IntakeRecords:
+            self._submit_input("records", frame, lambda now_ms: self._store_records(frame))
+            return
+        if frame.messages and type(frame.messages[0]) is IntakeAck:
+            self._witness_calls.receive(frame)
+            return
+        if frame.messages and type(frame.messages[0]) is ClientRequest:
+            self.loop.submit(lambda: self._receive_request(frame))
+            return
         if any(type(message) is AssignJobs and message.omits_params for message in frame.reliable):
             self._simulation.coverage["assignment without arguments"] += 1
         # To test the engine's batching, sometimes indicate that more frames will follow.
@@ -513,6 +591,8 @@ class SimNode:
             self.has_exited, self.was_killed = True, killed
             self.exited_at_us = self._simulation.now_us
             self.loop.close()
+            if killed and any(call.grant.witness and call.is_confirmed for call in self.engine.intake.waiting):
+                self._simulation.coverage["primary killed before it took a witnessed job"] += 1
             if self._journal_thread is not None and self._journal_thread.close(killed=killed):
                 self._simulation.coverage["torn journal write"] += 1
             self._sockets.close(killed=killed)
@@ -664,7 +744,7 @@ class SimNode:
             self.is_founder = any(
                 status.is_self and status.join_number == 1 for status in self.engine.status.members(now_ms)
             )
-        if method != ACCEPTED_LOCALLY:
+        if method not in CALLER_STEPS:
             self.loop.last_run_at_us = simulation.now_us
         if not joined and self._uses_model:
             self._defer_enqueues(step)
