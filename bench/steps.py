@@ -4,9 +4,9 @@
 - `message to result`: the time from `send` until a suspended job has returned, compared with the goal of 100 ms.
 - `CPU with waiting jobs`: what 10,000 suspended jobs add to an idle cluster, compared with the goal of 1 % of a core.
 
-zhero has three node processes with default settings. A step returns when it is in the journals of two of them, which
-survives the death of a process but is not synced to the disk. DBOS has one process, and a step returns when PostgreSQL
-has committed it. PostgreSQL syncs each commit by default, and the report states whether it does.
+zhero has three node processes with default settings. A step returns when it is in the journals of two of them, and one
+has synced it to the disk. DBOS has one process, and a step returns when PostgreSQL has committed it. PostgreSQL syncs
+each commit by default, and the report states whether it does.
 
 DBOS must be installed for `--python`. It creates its tables in the database `--url`.
 

@@ -78,7 +78,7 @@ class Deployment:
         (folder / "pyproject.toml").touch()
         self._python = python
         self._folder = folder
-        self._setup = setup
+        self.setup = setup
         self._log = (folder / "log").open("ab")
         # The producer has its own log, because its last line is used as the error message.
         self._producer_log = (folder / "producer.log").open("ab")
@@ -151,7 +151,7 @@ class Deployment:
         return self._command("WORKER")
 
     def _command(self, name: str) -> list[str]:
-        key = (self.system.module, name, self._setup)
+        key = (self.system.module, name, self.setup)
         if key not in _commands:
             code = f"import json, {self.system.module} as m; print(json.dumps(getattr(m, {name!r}, [])))"
             completed = subprocess.run(

@@ -46,6 +46,8 @@ GOALS = (
     Goal("blocking-wait-1", 1.5),
     Goal("blocking-wait-8", 1.5),
     Goal("call", 5.0),
+    Goal("awaited", 1.0),
+    Goal("client", 0.5),
     Goal("arguments-100", 0.8),
     Goal("arguments-900", 1.0),
     Goal("start", 1.0),

@@ -105,9 +105,9 @@ SYSTEMS = (
     ),
     replace(
         ZHERO,
-        name="zhero-replicated",
-        held="two processes and their journals, as across hosts",
-        settings=(("ZHERO_WAIT_FOR_REPLICA", "true"),),
+        name="zhero-hosts",
+        held="two processes and their journals, as on two hosts",
+        settings=(("BENCH_HOSTS", "1"),),
     ),
     replace(ZHERO, name="zhero-no-history", settings=(("ZHERO_HISTORY", "false"),)),
     replace(ZHERO, name="zhero-insecure", settings=(("ZHERO_INSECURE", "true"),)),

@@ -22,6 +22,9 @@ BLOCKING = Setup("blocking")
 BLOCKING_WAIT = Setup("blocking-wait")
 """Each job blocks its thread for 1 ms."""
 ARGUMENTS = Setup("arguments")
+AWAITED = Setup("awaited")
+CLIENT = Setup("client")
+"""zhero's producer is a client, and a second worker is the backup."""
 REMOTE = Setup("remote", producer_slots=0)
 """The producer runs no jobs, so that every job runs in another process."""
 PROCESSES = Setup("processes")
@@ -100,7 +103,7 @@ class Workload:
             return system.has_site
         if self.setup.name in (NEIGHBOUR.name, NEIGHBOUR_OF_3.name, BUSY_CALLER.name):
             return system.blocking
-        is_blocking = self.setup in (BLOCKING, BLOCKING_WAIT)
+        is_blocking = self.setup in (BLOCKING, BLOCKING_WAIT, CLIENT)
         return (system.blocking or not is_blocking) and (system.processes or self.setup != PROCESSES)
 
 
@@ -152,6 +155,8 @@ async def warm_up(deployment: Deployment) -> None:
     if not deployment.system.broker:
         # The older node becomes the owner. In an application, most producers are not the owner.
         await deployment.wait_for_log("ready")
+        if deployment.setup == CLIENT:
+            await deployment.start_worker()
     await deployment.start_producer()
     await deployment.send_command("meet", count=2)
     await run_jobs(deployment, "callers", count=WARM_UP, callers=1)
@@ -281,6 +286,7 @@ def _neighbour(setup: Setup, load: str) -> Workload:
 
 
 FASTEST = ("ardiq", "huey")
+ONE_CALLER = partial(throughput, "callers", callers=1)
 WORKLOADS = {
     workload.name: workload
     for workload in (
@@ -289,6 +295,8 @@ WORKLOADS = {
         _blocking(BLOCKING_WAIT, 1, "jobs of 1 ms, 1 thread"),
         _blocking(BLOCKING_WAIT, 8, "jobs of 1 ms, 8 threads"),
         Workload("call", BLOCKING, _percentiles("duration of a call"), call_duration, BLOCKING_PEERS),
+        Workload("awaited", AWAITED, (Row("awaited enqueue, 1 coroutine"),), ONE_CALLER, FASTEST),
+        Workload("client", CLIENT, (Row("blocking enqueue in a client"),), ONE_CALLER, BLOCKING_PEERS),
         _arguments(100),
         _arguments(900),
         Workload("start", REMOTE, _percentiles("enqueue to start"), start, FASTEST),

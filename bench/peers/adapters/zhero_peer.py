@@ -1,4 +1,4 @@
-"""Adapter for zhero: a producer node and worker nodes that back each other up. Only `workers` is ever set."""
+"""Adapter for zhero: a producer node and worker nodes that back each other up."""
 
 import asyncio
 import os
@@ -70,6 +70,7 @@ async def retried(to: str, number: int) -> None:
 TASKS = {
     "blocking": [in_thread],
     "blocking-wait": [in_thread],
+    "client": [in_thread],
     "processes": [no_op, compute],
     "features": [no_op, unique, limited, retried],
     **{kind: [in_thread, unique_in_thread] for kind in BUSY_KINDS},
@@ -86,7 +87,9 @@ FEATURES = {
 
 def make_node(slots_variable: str) -> zhero.Node:
     slots = os.environ.get(slots_variable)
-    return zhero.Node(TASKS, workers=None if slots is None else int(slots))
+    # Nodes in different zones count as different hosts.
+    host = f"host-{os.getpid()}" if os.environ.get("BENCH_HOSTS") else None
+    return zhero.Node(TASKS, workers=None if slots is None else int(slots), zone=host, data_dir=host)
 
 
 class NodeProducer:
@@ -117,6 +120,27 @@ class BlockingProducer(NodeProducer):
 
     def unique(self, number: int) -> None:
         unique_in_thread.enqueue_sync(to=TO, number=number)
+
+
+class ClientProducer:
+    """A producer that is a blocking client of two workers."""
+
+    def __init__(self) -> None:
+        self._node = zhero.Client()
+        self._task = in_thread.on(self._node)
+
+    async def open(self) -> None:
+        await asyncio.to_thread(self._node.__enter__)
+
+    async def meet(self, count: int) -> None:
+        while len((await self._node.status()).members) < count:
+            await asyncio.sleep(0.01)
+
+    def one(self, number: int, to: str = TO) -> None:
+        self._task.enqueue_sync(to=to, number=number)
+
+    def close(self) -> None:
+        pass
 
 
 class AsyncProducer(NodeProducer):
@@ -153,7 +177,8 @@ class AsyncProducer(NodeProducer):
         await in_batches(numbers, BATCH, put)
 
 
-Producer = BlockingProducer if KIND in ("blocking", "blocking-wait", *BUSY_KINDS) else AsyncProducer
+PRODUCERS = {"client": ClientProducer, **dict.fromkeys(("blocking", "blocking-wait", *BUSY_KINDS), BlockingProducer)}
+Producer = PRODUCERS.get(KIND, AsyncProducer)
 
 
 def serve() -> None:
