@@ -15,7 +15,7 @@ from collections.abc import Callable
 from ...effect_buffer import EffectBuffer
 from ...readiness import Readiness
 from ...schema.ids import JobId
-from ...schema.members import ShardId
+from ...schema.members import Incarnation, ShardId
 from ...schema.values import Run
 
 
@@ -52,10 +52,11 @@ class StartGate:
     def process_pending(self) -> None:
         """Start the waiting jobs whose log entries are now in the journal."""
         waiting, self.waiting = self.waiting, []
-        blocked_shards: list[ShardId] = []
+        # The owner has two shards, and a job with a custom id must not overtake the plain jobs of the other one.
+        blocked: set[Incarnation] = set()
         for shard_id, index, runs in waiting:
-            if shard_id in blocked_shards or self._must_wait(shard_id, index):
-                blocked_shards.append(shard_id)
+            if shard_id.primary in blocked or self._must_wait(shard_id, index):
+                blocked.add(shard_id.primary)
                 self.waiting.append((shard_id, index, runs))
             else:
                 self._effects.start(runs)

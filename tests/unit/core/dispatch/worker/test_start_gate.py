@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -12,6 +13,7 @@ from tests.support.restarts import crash, restart
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
+from zhero.core.schema.members import ShardId
 from zhero.core.schema.messages import AssignJobs, ReplicaAck
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Leave, LeaveResult
 
@@ -153,3 +155,17 @@ def test_worker_that_leaves_during_a_journal_write_does_not_start_the_job() -> N
     a.do(partial(a.engine.executor.set_capacity, 1))
     cluster.run(3 * SLOW_MS)
     assert cluster.runs_by_peer(jobs) == {"a": 1}
+
+
+@pytest.mark.parametrize("is_same_primary", [True, False])
+def test_waiting_job_holds_back_only_the_later_jobs_of_its_own_primary(is_same_primary: bool) -> None:
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    b.can_write = False
+    a.put("t")
+    cluster.run(10)
+    gate = b.engine._parts.worker.start_gate
+    ((_, _, (run,)),) = gate.waiting
+    sender = a.incarnation if is_same_primary else b.incarnation
+    gate.start([replace(run, job=cluster.new_id())], ShardId("delayed", sender, 1), 0)
+    gate.process_pending()
+    assert [shard_id.name for shard_id, _, _ in gate.waiting] == (["own", "delayed"] if is_same_primary else ["own"])
