@@ -23,8 +23,9 @@ class Client(Hub):
     """A connection to a running cluster, for processes that enqueue and inspect jobs but do not run them.
 
     A client is not a member of the cluster: it stores no jobs, runs none, and never writes to the journal. It connects
-    to one node, and switches to another if that node stops or dies. `docs/reference/delivery.md` describes what happens
-    to calls in flight. Closing the client waits for the enqueues that are in flight.
+    to one node of this host or of `join`, and switches to another of them if that node stops or dies.
+    `docs/reference/delivery.md` describes what happens to calls in flight. Closing the client waits for the enqueues
+    that are in flight.
 
     Use `async with` to run the client on the current event loop. In synchronous code, use `with`, which runs the client
     in a background thread, and call the methods whose names end in `_sync`.
