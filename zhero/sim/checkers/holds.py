@@ -112,7 +112,8 @@ class HoldChecker:
                     return "a former peer that it awaits lost its journal"
                 if fault == "never returned" and has_ended_abruptly(process):
                     return "a former peer that it awaits was killed and never returned"
-        if not logs.isdisjoint(self._evicted_logs):
+        # After a restart, a job is in a log without any entry that names it. Its hold can still await that log.
+        if not logs.isdisjoint(self._evicted_logs) or record.awaited_log in self._evicted_logs:
             return "a shard had evicted its log"
         return "its id had expired while its node was away" if _is_undecidable(record, shard, now_ms) else ""
 
