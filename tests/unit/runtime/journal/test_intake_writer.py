@@ -50,7 +50,11 @@ class Callers:
 
     def accept(self, job, params=NO_PARAMS, **options):
         admitted = self.intake.prepare(Enqueue("t", [(JobId(job), params)], **options), self.peer.clock_ms)
-        return admitted is not None and self.journal.intake.append(admitted)
+        return admitted is not None and self.store(admitted)
+
+    def store(self, admitted):
+        writer = self.journal.intake
+        return (reservation := writer.reserve(admitted)) is not None and writer.complete(reservation)
 
     def stored_jobs(self):
         return [job for put in read_intakes(self.folder).get(self.shard_id, []) for job, _ in put.jobs]
@@ -255,5 +259,5 @@ def test_large_argument_is_stored_in_its_record_if_its_file_cannot_be_written(ca
 def test_call_without_room_writes_no_payload_file(callers):
     admitted = callers.intake.prepare(Enqueue("t", [(JobId(1), LARGE[0])]), callers.peer.clock_ms)
     callers.intake.withdraw()
-    assert not callers.journal.intake.append(admitted)
+    assert not callers.store(admitted)
     assert not [*(callers.folder / PAYLOADS_DIR).iterdir()]
