@@ -369,7 +369,7 @@ class SimNode:
         )
 
     def _remove_witnessed(self, *, is_rewrite: bool) -> None:
-        """Now and then, remove the records of other primaries that are no longer needed."""
+        """Remove the witnessed records that the journal has, after a random tenth of the writes."""
         assert self.disk is not None
         witness = self.engine.witness
         if is_rewrite:
