@@ -1,0 +1,83 @@
+"""Which jobs an erasure removes.
+
+An erasure names some tags, or one job, and a time on the wall clock. It removes the matching jobs that were enqueued
+until then. That time is the latest of the members' clocks, so a later job can seem older on a member whose clock is
+behind. Such a job gets the header `AFTER_ERASURE_HEADER` when it is accepted, and is spared whatever its time.
+
+Erasures are stored for good, so they contain only digests of the tags.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import combinations
+from typing import NamedTuple
+
+from ..schema.ids import JobId
+from ..schema.payloads import CarriedHeaders
+from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, tags_of
+
+KEY_BYTES = 17
+"""The size of the key of an erasure: one byte for its kind, and a digest or a job id."""
+_TAGS, _JOB = b"t", b"j"
+_TIME_MAX_LENGTH = 19
+
+
+def key_of_tags(tags: Tags) -> bytes:
+    """Return the key of an erasure of the jobs that have all of these tags."""
+    return _TAGS + blake2b(ascii(sorted(tags)).encode(), digest_size=KEY_BYTES - 1, person=b"erasure").digest()
+
+
+def key_of_job(job: JobId) -> bytes:
+    """Return the key of an erasure of one job."""
+    return _JOB + job.to_bytes(KEY_BYTES - 1)
+
+
+@lru_cache(maxsize=4_096)
+def _keys_matching(tags: Tags) -> list[bytes]:
+    return [key_of_tags(part) for count in range(1, len(tags) + 1) for part in combinations(tags, count)]
+
+
+class Erasures(NamedTuple):
+    """The time of the latest erasure for each key. An instance never changes, so any thread may read it."""
+
+    by_tags: dict[bytes, int] = {}
+    by_job: dict[JobId, int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self.by_tags or self.by_job)
+
+    def adding(self, erasures: Iterable[tuple[bytes, int]]) -> Erasures:
+        """Return a copy with further erasures, each a key and a time."""
+        by_tags, by_job = {**self.by_tags}, {**self.by_job}
+        for key, at_ms in erasures:
+            if key.startswith(_JOB):
+                job = JobId(int.from_bytes(key[1:]))
+                by_job[job] = max(at_ms, by_job.get(job, 0))
+            else:
+                by_tags[key] = max(at_ms, by_tags.get(key, 0))
+        return Erasures(by_tags, by_job)
+
+    def latest_of_tags(self, carried: CarriedHeaders) -> int:
+        """Return the time of the latest erasure that matches the tags among these headers, or 0."""
+        if not (self.by_tags and carried):
+            return 0
+        return max([self.by_tags.get(key, 0) for key in _keys_matching(tags_of(carried)[:TAGS_MAX_COUNT])], default=0)
+
+    def removes(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> bool:
+        """Return whether a job is erased.
+
+        Args:
+            carried: The job's carried headers, or at least its labels.
+            enqueued_at_ms: When the job was enqueued, on the wall clock.
+        """
+        at_ms = max(self.latest_of_tags(carried), self.by_job.get(job, 0))
+        return at_ms > 0 and at_ms >= enqueued_at_ms and at_ms > spared_until_ms(carried)
+
+
+def spared_until_ms(carried: CarriedHeaders) -> int:
+    """Return the time of the latest erasure that a job is known to follow, or 0."""
+    text = dict(carried).get(AFTER_ERASURE_HEADER, "")
+    return int(text) if text.isdecimal() and len(text) <= _TIME_MAX_LENGTH else 0

@@ -1,0 +1,35 @@
+"""Tags: a few short strings by which an application finds, pauses and erases the jobs of one customer.
+
+Each tag is a carried header, so every format that stores a job stores its tags. A job's *labels* are those headers,
+together with the one that protects it from earlier erasures (see `rules/erasures.py`).
+"""
+
+from .payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders
+
+Tags = tuple[tuple[str, str], ...]
+"""Names and values, sorted by name."""
+
+TAG_PREFIX = f"{INTERNAL_HEADER_PREFIX}tag-"
+"""The start of the name of a carried header that is a tag."""
+AFTER_ERASURE_HEADER = f"{INTERNAL_HEADER_PREFIX}after-erasure"
+"""The header with the time of the latest erasure that would match a job, but that preceded its enqueue."""
+TAGS_MAX_COUNT = 8
+TAG_NAME_MAX_LENGTH = 32
+TAG_VALUE_MAX_LENGTH = 128
+
+_LABEL_PREFIXES = TAG_PREFIX, AFTER_ERASURE_HEADER
+
+
+def tags_of(carried: CarriedHeaders) -> Tags:
+    """Return the tags among a job's carried headers."""
+    return tuple(sorted([(name[len(TAG_PREFIX) :], value) for name, value in carried if name.startswith(TAG_PREFIX)]))
+
+
+def tag_headers(tags: Tags) -> CarriedHeaders:
+    """Return the carried headers that store these tags."""
+    return tuple([(TAG_PREFIX + name, value) for name, value in tags])
+
+
+def labels_of(carried: CarriedHeaders) -> CarriedHeaders:
+    """Return the headers that an erasure reads. Whatever a job leaves behind or causes must have them too."""
+    return tuple([header for header in carried if header[0].startswith(_LABEL_PREFIXES)])
