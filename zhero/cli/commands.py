@@ -46,7 +46,7 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     options = {name: getattr(args, name) for name in ("priority", "run_in", "run_at", "queue", "expires", "extra")}
-    template = JobTemplate(args.name).with_options(options)
+    template = JobTemplate(args.name).with_options({**options, "tags": dict(args.tags)})
     (job,) = await submit(client, prepare_texts(client, template, args.json, dict(args.params)))
     if job.existed:
         print_notice("the job is a duplicate of an existing unique job, so the existing job is used instead")

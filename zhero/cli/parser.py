@@ -19,6 +19,7 @@ from typing import Any, Literal, NoReturn, cast
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS
 from ..core.rules.search import STATES_BY_STAGE
+from ..core.rules.tags import check_tags
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
 from ..hosting.console_log import add_level_option
@@ -61,6 +62,8 @@ class Parser(argparse.ArgumentParser):
             command.error("--ignore needs --check")
         if getattr(args, "task_filter", None) is not None:
             args.name = args.task_filter
+        if len(dict(tags := getattr(args, "tags", ()))) < len(tags):
+            command.error("--tag is given twice with one name, but a job has only one value for each tag")
         counts = Counter[str](name for name, _ in getattr(args, "params", ()))
         for name in [name for name, count in counts.items() if count > 1]:
             print_notice(f"-p {name} is given more than once, and only its last value is used")
@@ -516,6 +519,7 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     )
     help_text = "enqueue an ordinary job of a periodic task, without affecting its schedule"
     enqueue.add_argument("--extra", action="store_true", default=None, help=help_text)
+    _add_tags(enqueue, "a tag of the job, which the jobs that it causes inherit")
     enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
     _add_connection_options(enqueue)
 
@@ -578,6 +582,25 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
             f"--{action}", dest="act", action="store_const", const=action.replace("-", "_"), help=help_text
         )
     _add_connection_options(plan)
+
+
+def _add_tags(command: argparse.ArgumentParser, help_text: str) -> None:
+    command.add_argument(
+        "--tag",
+        dest="tags",
+        action="append",
+        default=[],
+        type=_parse_tag,
+        metavar="NAME=VALUE",
+        help=f"{help_text}; repeatable",
+    )
+
+
+def _parse_tag(text: str) -> tuple[str, str]:
+    name, _, value = text.partition("=")
+    if problem := check_tags(((name, value),)) if "=" in text else "expected NAME=VALUE, such as tenant=acme":
+        raise argparse.ArgumentTypeError(problem)
+    return name, value
 
 
 def _add_params(command: argparse.ArgumentParser, help_text: str) -> None:

@@ -38,6 +38,7 @@ from ..concurrency.blocking import result_of, running_loop
 from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.releases import Feature, lacking
+from ..core.rules.tags import needs_tags
 from ..core.schema.history import AskHistory
 from ..core.schema.ids import new_call_id
 from ..core.schema.members import Incarnation
@@ -557,6 +558,8 @@ class ClientChannel(Channel):
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
         if type(call) is SendMail and (problem := lacking(Feature.MAILBOXES, [self.welcome.member])):
+            return Refused(Refusal.NOT_UPGRADED, problem)
+        if (problem := lacking(Feature.TAGS, [self.welcome.member])) and needs_tags(call):
             return Refused(Refusal.NOT_UPGRADED, problem)
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue

@@ -13,6 +13,7 @@ child's end delivers its outcome, and the parent's end cancels the child (`core/
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
 
@@ -172,7 +173,7 @@ class _Invocation:
         self._state.require_open()
         template = self._prepared.template
         template = template._replace(task=self._task, options=template.options._replace(key=self._key))
-        await submit(self._hub, Prepared(template, self._prepared.params, parent=self._job.job))
+        await submit(self._hub, replace(self._prepared, template=template, parent=self._job.job))
 
     # --- the outcome --------------------------------------------------------------------------------------------------
 

@@ -121,9 +121,10 @@ class Flow:
         result_ttl: How long the workflow's result is kept, as a `Duration`. The default is the
             `result_ttl` of the task that produces the result, but at least one minute.
         enqueue_on_commit: As for `Task.options`.
+        tags: The tags of the workflow, which its steps inherit.
 
     Raises:
-        ParamsInvalid: `name` or `id` is empty or is not a string.
+        ParamsInvalid: `name` or `id` is empty or is not a string, or a tag is invalid.
         TaskInvalid: `result_ttl` is not a duration.
     """
 
@@ -134,11 +135,13 @@ class Flow:
         id: str | None = None,
         result_ttl: Duration | None = None,
         enqueue_on_commit: bool | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> None:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
-        self._template = JobTemplate(WORKFLOW_TASK).with_options({"id": id, "enqueue_on_commit": enqueue_on_commit})
+        options = {"id": id, "enqueue_on_commit": enqueue_on_commit, "tags": tags}
+        self._template = JobTemplate(WORKFLOW_TASK).with_options(options)
         self._result_ttl_ms: int | None = (
             None if result_ttl is None else OPTIONS.parse_one("result_ttl", result_ttl, repr(self))
         )

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-from ..core.schema.payloads import CARRY_HEADER, CarriedHeaders, context_headers
+from ..core.schema.payloads import CARRY_HEADER, context_headers
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, Snooze
 from ..runtime.execution.children.carried import CarriedContext, found_variables, locate_variable
 from ..runtime.execution.context import RUNNING
+from .job_options import JobOptions
 from .middleware import (
     Call,
     Carry,
@@ -32,11 +33,12 @@ class StoredContext(Middleware):
     """The innermost middleware of a call whose context was stored earlier, and overrides that of the caller.
 
     Args:
-        is_complete: Whether the headers are the whole context, so that a hook cannot add the caller's.
+        options: The options with the stored headers and tags.
+        is_complete: Whether they are the whole context, so that a hook cannot add the caller's.
     """
 
-    def __init__(self, headers: CarriedHeaders, *, is_complete: bool) -> None:
-        self._headers = headers
+    def __init__(self, options: JobOptions, *, is_complete: bool) -> None:
+        self._options = options
         self._is_complete = is_complete
 
     def inside(self, middleware: Sequence[Middleware]) -> tuple[Middleware, ...]:
@@ -48,7 +50,9 @@ class StoredContext(Middleware):
         if self._is_complete:
             for name, _ in context_headers(context.headers.items()):
                 del context.headers[name]
-        context.headers.update(self._headers)
+            context.tags.clear()
+        context.headers.update(self._options.headers)
+        context.tags.update(self._options.tags)
         yield
 
 

@@ -8,9 +8,11 @@ from typing import Any, NamedTuple, TypedDict, cast
 from ..core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders, carried_size
+from ..core.schema.tags import Tags
 from ..errors import ParamsInvalid
 from ..units import Duration
 from . import options, parsers, times
+from .tags import parse_tags
 from .unique import Unique, parse_unique
 
 
@@ -26,6 +28,7 @@ class JobKeywords(TypedDict, total=False):
     queue: str | None
     expires: Duration | datetime | None
     headers: Mapping[str, str] | None
+    tags: Mapping[str, str] | None
     extra: bool | None
     enqueue_on_commit: bool | None
 
@@ -48,6 +51,7 @@ class JobOptions(NamedTuple):
     headers: CarriedHeaders = ()
     is_extra: bool = False
     enqueue_on_commit: bool | None = None
+    tags: Tags = ()
 
     def updated(self, given: Mapping[str, object]) -> JobOptions:
         """Return a copy with the given `JobKeywords`.
@@ -59,6 +63,9 @@ class JobOptions(NamedTuple):
         for name, value in given.items():
             if name not in JOB_OPTION_NAMES:
                 raise ParamsInvalid(options.describe_unknown(name, JOB_OPTION_NAMES, "job option"))
+            if name == "tags" and value is not None:
+                changes["tags"] = parse_tags(value, self.tags)
+                continue
             try:
                 changes |= {} if value is None else self._parse(name, value)
             except ValueError as error:

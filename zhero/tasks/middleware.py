@@ -21,9 +21,11 @@ from ..core.limits import CARRIED_MAX_BYTES
 from ..core.schema.ids import format_job_id
 from ..core.schema.payloads import CARRY_HEADER, CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
+from ..core.schema.tags import labels_of, tag_headers, tags_of
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import RUNNING, end_timeout, restore_variables
 from ..runtime.execution.groups import find_signal, has_only_signals
+from .tags import parse_tags
 
 Call = Callable[[dict[str, Any]], Any]
 
@@ -39,6 +41,7 @@ class EnqueueContext:
         headers: String names and values that are stored with the jobs, at most 4 KiB in total. Each run can read them
             from `zhero.current().headers`.
         optional: The names of headers that may be dropped if the headers exceed 4 KiB. The largest is dropped first.
+        tags: The tags of the jobs: those that they inherit, and those of the option `tags`. A hook can change them.
     """
 
     task: str
@@ -46,6 +49,7 @@ class EnqueueContext:
     delayed: bool
     headers: dict[str, str] = field(default_factory=dict[str, str])
     optional: set[str] = field(default_factory=set[str])
+    tags: dict[str, str] = field(default_factory=dict[str, str])
     _variables: list[str] = field(default_factory=list[str], repr=False)  # the names that `Carry` has set
 
     def add_baggage(self, baggage: str) -> None:
@@ -105,7 +109,7 @@ class Middleware:
         workflows and `plan`.
 
         Args:
-            context: The jobs being enqueued. Set their `headers` before the context manager yields.
+            context: The jobs being enqueued. Set their `headers` and `tags` before the context manager yields.
         """
         return nullcontext()
 
@@ -261,16 +265,18 @@ def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware
 def run_enqueue_hooks(
     call: Enqueue, middleware: Sequence[Middleware], variables: Context | None = None
 ) -> Generator[None]:
-    """Enter the `enqueue` context manager of each middleware, and copy the headers that they set into `call`.
+    """Enter the `enqueue` context manager of each middleware, and copy the headers and tags that they set into `call`.
 
     The first middleware is the outermost. With `variables`, the hooks run in that context instead of the current one.
 
     Raises:
-        ParamsInvalid: A header is not a string, or the headers are too large.
+        ParamsInvalid: A header or a tag is invalid, or the headers are too large.
     """
     ids = (call.key,) if call.key else tuple([format_job_id(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
-    context.headers.update(call.carried)
+    labels = labels_of(call.carried)
+    context.headers.update([header for header in call.carried if header not in labels])
+    context.tags.update(tags_of(labels))
     failure: BaseException | None = None
     with ExitStack() as stack:
         try:
@@ -308,7 +314,9 @@ def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise ParamsInvalid(f"task {context.task}: header {name!r}={value!r}: names and values must be strings")
-    headers = dict(context.headers)
+    if labels := labels_of(tuple(context.headers.items())):
+        raise ParamsInvalid(f"task {context.task}: the header {labels[0][0]!r} is reserved: set `context.tags` instead")
+    headers = context.headers | dict(tag_headers(parse_tags(context.tags)) if context.tags else ())
     if variables := [name for name in context._variables if name in headers]:  # pyright: ignore[reportPrivateUsage]
         # A step also has the variables of its workflow.
         headers[CARRY_HEADER] = "\n".join(dict.fromkeys([*headers.get(CARRY_HEADER, "").splitlines(), *variables]))

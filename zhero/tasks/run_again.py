@@ -32,14 +32,19 @@ async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]
     if not view.can_run_again:
         raise ParamsInvalid(f"job {job_id} cannot run again: {why_not_again(view)}")
     template, headers = template_for(view.name, hub), found.headers()
-    original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
+    original: dict[str, object] = {
+        "queue": found.own_queue(),
+        "extra": bool(view.number),
+        "headers": dict(headers or ()),
+    }
+    original["tags"] = view.tags
     prepared = prepare(hub, template.with_options(original).with_options(options), [view.params])
     if headers is None and options.get("headers") is None:
         raise ParamsInvalid(
             f"job {job_id} cannot run again: the history does not have its headers; call `run_again` with `headers`, "
             "or `headers={}` for none"
         )
-    prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+    prepared.stored = StoredContext(prepared.template.options, is_complete=True)
     (job,) = await submit_or_defer(hub, prepared)
     if job.existed:
         LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)

@@ -502,6 +502,8 @@ class Task(TaskBase):
             expires: How long after it has become due the job may still start, or the time by which it must start as an
                 aware `datetime`.
             headers: Strings that are stored with the job. The job reads them from `zhero.current().headers`.
+            tags: Up to 8 short strings by which you can list, pause and erase the job, such as `{"tenant": "acme"}`.
+                Every job that it causes inherits them. They override inherited tags with the same names.
             extra: Whether to enqueue an ordinary job of a periodic task. Such a job can have arguments, and does not
                 affect the schedule.
             enqueue_on_commit: Whether a call inside Django's `atomic` enqueues the job only when the transaction

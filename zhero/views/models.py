@@ -25,6 +25,7 @@ from ..core.schema.records import failure_of
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
+from ..core.schema.tags import tags_of
 from ..core.schema.values import (
     JOB_LOST,
     SNOOZE_KINDS,
@@ -168,6 +169,7 @@ class JobView:
             that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, for an unfinished or failed
             job.
         cleanup_of: For an unfinished or failed cleanup job, the id of the cancelled job whose cleanup it runs.
+        tags: The job's tags, including those that it has inherited.
     """
 
     id: str
@@ -208,6 +210,7 @@ class JobView:
     has_result: bool = False
     children: Mapping[str, int] = field(default_factory=dict[str, int])
     cleanup_of: str | None = None
+    tags: Mapping[str, str] = field(default_factory=dict[str, str])
 
     @property
     def stage(self) -> JobStage:
@@ -268,6 +271,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         omitted_params_bytes=info.omitted_params_bytes,
         is_cancel_requested=info.is_cancel_requested,
         cleanup_of=cancelled.job_id if (cancelled := cancelled_job_of(info.carried)) else None,
+        tags=dict(tags_of(info.carried)),
     )
 
 

@@ -187,6 +187,8 @@ class EnqueueCalls:
         if call.task not in members.specs:  # This dict is briefly incomplete while it is rebuilt.
             is_missing = all(call.task not in member.specs for member in (members.local, *members.others))
             return Refused(Refusal.UNKNOWN_TASK, call.task) if is_missing and not members.awaits_task_tables else None
+        if (refused := self._admission.check_release(call)) is not None:
+            return refused
         refused = self._admission.check_capacity(1, len(call.jobs[0][1]))
         if refused is None or refused.reason is Refusal.NO_MAJORITY:
             return refused

@@ -5,11 +5,12 @@ from dataclasses import replace
 
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
 from ..rules.definitions import parse_definition
+from ..rules.tags import check_carried_tags
 from ..rules.validation import is_valid_step
 from ..schema.entries import Put
 from ..schema.idempotency import salt_of, salted
 from ..schema.ids import step_id
-from ..schema.payloads import carried_size
+from ..schema.payloads import CarriedHeaders, carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
 from ..schema.stored_as_jobs import WORKFLOW_TASK
 from ..schema.timestamps import deadline_after
@@ -76,6 +77,8 @@ def _check_step_data(call: Enqueue, new_step: NewStep, spec: TaskSpec, payload_m
     """Check the headers and the arguments of a step."""
     if carried_size((*call.carried, *new_step.carried, PROVISIONAL)) > CARRIED_MAX_BYTES and new_step.carried:
         return Refused(Refusal.TOO_LARGE, f"the headers of {new_step.task} exceed {CARRIED_MAX_BYTES} bytes")
+    if problem := check_carried_tags(_carried_of(call, new_step)):
+        return Refused(Refusal.PARAMS_INVALID, f"the tags of {new_step.task}: {problem}")
     if (option := _ambiguous_option(new_step, spec)) is not None:
         text = (
             f"{option} is both an option of the step and a parameter of the task {new_step.task}: use "
@@ -86,6 +89,11 @@ def _check_step_data(call: Enqueue, new_step: NewStep, spec: TaskSpec, payload_m
         text = f"the arguments of {new_step.task} are {len(new_step.params)} bytes; the limit is {payload_max_bytes}"
         return Refused(Refusal.TOO_LARGE, text)
     return None
+
+
+def _carried_of(call: Enqueue, new_step: NewStep) -> CarriedHeaders:
+    """Return the headers of a step, which override those of its workflow."""
+    return tuple({**dict(call.carried), **dict(new_step.carried)}.items())
 
 
 def _result_step(call: Enqueue) -> int:
@@ -145,7 +153,7 @@ def flow_entries(
                 new_step.announce,
                 delay_ms=step.delay_ms,
                 function=new_step.function,
-                carried=tuple({**dict(call.carried), **dict(new_step.carried)}.items()),
+                carried=_carried_of(call, new_step),
                 queue=new_step.queue,
                 expires_ms=new_step.expires_ms,
                 definition=definition.text if new_step.definition else "",

@@ -19,6 +19,7 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
 from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.tags import labels_of
 from ..schema.values import Failure, JobInfo, JobState, Outcome, SortKey
 from ..schema.waits import Wait
 from .selection import Selection
@@ -169,7 +170,7 @@ def _list_children(children: Sequence[JobId], shards: Sequence[Shard]) -> Pages:
 def _without_data(info: JobInfo) -> JobInfo:
     if (outcome := info.outcome) is not None:
         outcome = Outcome(outcome.status, failure=outcome.failure and Failure(outcome.failure.kind, ""))
-    return replace(info, params=NO_PARAMS, outcome=outcome, progress=None, carried=())
+    return replace(info, params=NO_PARAMS, outcome=outcome, progress=None, carried=labels_of(info.carried))
 
 
 def finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:

@@ -19,6 +19,7 @@ from ..schema.idempotency import salt_of, salted
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord, failure_of
+from ..schema.tags import labels_of
 from ..schema.values import (
     EXPIRED,
     SNOOZE_KINDS,
@@ -148,6 +149,7 @@ def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put
     if record.header.sensitive or (policy is not None and policy.sensitive):
         header = replace(header, sensitive=tuple(sorted({*header.sensitive, "arguments"})))
     carried = tuple([pair for pair in record.header.carried if not pair[0].startswith(INTERNAL_HEADER_PREFIX)])
+    carried += labels_of(record.header.carried)
     params = _encode_arguments(record, failure_of(outcome), handler.parameters)
     header = salted(replace(header, carried=carried), record.header.call_id, salt_of(record.header))
     return Put(header, [(handler_job, params)], at_ms, keyed=header.once, more=True)

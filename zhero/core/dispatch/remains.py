@@ -18,6 +18,7 @@ from ..schema.parcels import Parcel, ParcelAction
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.tags import labels_of
 from ..schema.values import JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS
 
@@ -61,7 +62,8 @@ def pack_leftovers(
         letters = [letter for letter in letters if letter.id in among]
     if not letters or record.header.task == MESSAGE_TASK:
         return []
-    parcels = [Parcel(action, record.job, letters, record.header.key, bool(record.header.sensitive))]
+    header = record.header
+    parcels = [Parcel(action, record.job, letters, header.key, bool(header.sensitive), labels_of(header.carried))]
     if (
         action is ParcelAction.DELIVER
     ):  # The job has not had its chance to read them, so even its first message goes on.
@@ -74,7 +76,10 @@ def passing_on(letters: Iterable[Letter]) -> list[Parcel]:
     """Return the parcel that takes the messages with `start` to the next job with their custom id, if there are any."""
     starts = [(it, replace(it.start, hops=it.start.hops + 1, has_started=False)) for it in letters if it.start]
     moved = [replace(letter, start=start) for letter, start in starts]
-    return [Parcel(ParcelAction.START, start.first_job, moved) for _, start in starts[:1]]
+    return [
+        Parcel(ParcelAction.START, start.first_job, moved, labels=labels_of(start.header.carried))
+        for _, start in starts[:1]
+    ]
 
 
 def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:
@@ -101,7 +106,7 @@ def _pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int
         # A failed child can be retried, so each of its ends is a letter of its own.
         ending = keyed_id("outcome", f"{child.job} {log_id_of(log.id)} {log.last_index}")
         letter = Letter(LetterKind.OUTCOME, ending, job=child.job, outcome=outcome_for_parent(outcome))
-        yield pack(log, Parcel(ParcelAction.DELIVER, parent, [letter]), now_ms)
+        yield pack(log, Parcel(ParcelAction.DELIVER, parent, [letter], labels=labels_of(child.header.carried)), now_ms)
 
 
 def discard_failed_job(log: ShardLog, job: JobId) -> None:

@@ -10,6 +10,7 @@ from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..readiness import Readiness
 from ..replication.log import LocalShards, ShardLog
+from ..rules.tags import refuse_tags
 from ..schema.effects import Caller
 from ..schema.ids import NO_JOB
 from ..schema.requests import Accepted, Answer, ChangeSchedule, JobList, Refusal, Refused
@@ -88,6 +89,8 @@ class DynamicScheduleCalls:
         request = self._scheduler.parse(call.request)
         if request is None or request.record.name != call.name:
             return _INVALID
+        if (tags := request.record.definition.tags) and (refused := refuse_tags(tags, self._member_list.lacking)):
+            return refused
         try:
             if request.action is None:
                 return self._store_successor(log, call, request.record, now_ms)

@@ -14,7 +14,10 @@ from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
 from ..schema.payloads import NO_PARAMS
+from ..schema.tags import Tags
 
+TAG_OPTION = "tag:"
+"""The start of an option that stores a tag. Options have integer values, so its name continues with `NAME=VALUE`."""
 UNKNOWN_DURATION = -1
 """The value of `Timing.duration_ms` for a row in the format of zhero 0.2.0, which has only the end time."""
 
@@ -54,6 +57,12 @@ class ScheduleDefinition(NamedTuple):
     task: str = ""
     params: bytes = NO_PARAMS
     options: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def tags(self) -> Tags:
+        """The tags of the schedule, which its jobs inherit."""
+        texts = [name.removeprefix(TAG_OPTION) for name, _ in self.options if name.startswith(TAG_OPTION)]
+        return tuple(sorted([(name, value) for name, _, value in [text.partition("=") for text in texts]]))
 
 
 class SchedulePause(NamedTuple):

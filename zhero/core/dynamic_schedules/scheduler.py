@@ -22,6 +22,7 @@ from ..schema.events import OccurrenceSkipped
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import JobRecord
 from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.tags import labels_of, tag_headers, tags_of
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState, TaskSpec
 from . import rules
@@ -108,7 +109,7 @@ class DynamicScheduler:
             row = keyed_id(SCHEDULE_TASK, f"{log.id} {log.last_index} {now_ms}")
         due_at_ms = deadline_after(now_ms, delay_ms or rules.row_delay_ms(record, self._wall_ms(now_ms)))
         # The new row comes first, so that every prefix of the log contains the schedule.
-        log.append(Put(_header(name), [(row, self._codec.encode(record))], now_ms, due_at_ms))
+        log.append(Put(_header(name, record, old_rows), [(row, self._codec.encode(record))], now_ms, due_at_ms))
         _retire(log, old_rows)
         drop_silently(log, index.take_oldest_inactive(min(INACTIVE_MAX_COUNT, shard.limits.jobs_max // 10 + 1)))
         index.unchecked.pop(name, None)
@@ -196,7 +197,8 @@ class DynamicScheduler:
                 self.store(log, skipped, now_ms)
                 return
             params = self._codec.encode(rules.single_run(record, due_ms))
-            log.append(Put(_header(""), [(_trigger_id(key), params)], now_ms))
+            header = _header("", record, log.shard.dynamic_schedules.rows(record.name))
+            log.append(Put(header, [(_trigger_id(key), params)], now_ms))
         self.store(log, rules.advance(record, due_ms, self._next_cron_time, key), now_ms)
 
     def _end_failing_run(self, log: ShardLog, record: ScheduleRecord, now_ms: int) -> ScheduleRecord:
@@ -223,9 +225,12 @@ def _unfinished_run(log: ShardLog, record: ScheduleRecord) -> JobId | None:
     return next(filter(log.shard.jobs.is_live, jobs), None)
 
 
-def _header(name: str) -> Header:
-    """Return the header of a schedule's row, or of a trigger if `name` is empty."""
-    return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name)
+def _header(name: str, record: ScheduleRecord, rows: list[JobRecord]) -> Header:
+    """Return the header of a schedule's row, or of a trigger if `name` is empty. `rows` are the current rows."""
+    tags = record.definition.tags
+    earlier = [labels_of(row.header.carried) for row in rows if tags_of(row.header.carried) == tags]
+    labels = earlier[-1] if earlier else tag_headers(tags)
+    return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name, carried=labels)
 
 
 def _trigger_id(run_key: str) -> JobId:

@@ -34,6 +34,7 @@ class Feature(Enum):
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
     MAILBOXES = "a job's mailbox"
     STEP_RECORDS = "version 2 of the step record"
+    TAGS = "a tag, or a filter by tags or by exact arguments"
     WITNESSES = "a backup that stores the records of an intake"
 
 

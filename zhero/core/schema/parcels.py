@@ -12,6 +12,7 @@ from .ids import JobId, format_job_id, parse_job_id
 from .mail import Letter
 from .payloads import CarriedHeaders
 from .stored_as_jobs import MESSAGE_TASK
+from .tags import labels_of
 from .values import Header
 
 _PARCEL_HEADER = "zhero-parcel"
@@ -36,6 +37,7 @@ class Parcel(NamedTuple):
     Attributes:
         job: The job that the letters are for, or were for.
         key: The custom id of that job, if it has one and that is known.
+        labels: The labels of the job that has left the letters behind.
     """
 
     action: ParcelAction
@@ -43,12 +45,14 @@ class Parcel(NamedTuple):
     letters: Sequence[Letter]
     key: str = ""
     is_sensitive: bool = False
+    labels: CarriedHeaders = ()
 
     def header(self, carried: CarriedHeaders = ()) -> Header:
         """Return the header of the job that stores the parcel."""
         address = _PARCEL_HEADER, f"{self.action.value} {format_job_id(self.job)} {self.key}"
         sensitive = ("key", "message") if self.is_sensitive else ()
-        return Header(MESSAGE_TASK, announce=False, result_ttl_ms=0, sensitive=sensitive, carried=(address, *carried))
+        carried = (address, *carried, *self.labels)
+        return Header(MESSAGE_TASK, announce=False, result_ttl_ms=0, sensitive=sensitive, carried=carried)
 
 
 _ACTIONS = {action.value: action for action in ParcelAction}
@@ -58,6 +62,6 @@ def parcel_in(header: Header, letters: Sequence[Letter]) -> Parcel | None:
     """Return the parcel that a job of `MESSAGE_TASK` stores, or None if the job has the form of zhero 0.5.0."""
     match dict(header.carried).get(_PARCEL_HEADER, "").split(" ", 2):
         case [action, text, key] if action in _ACTIONS and (job := parse_job_id(text)):
-            return Parcel(_ACTIONS[action], job, letters, key, bool(header.sensitive))
+            return Parcel(_ACTIONS[action], job, letters, key, bool(header.sensitive), labels_of(header.carried))
         case _:
             return None

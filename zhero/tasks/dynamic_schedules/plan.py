@@ -16,6 +16,7 @@ from ...core.dynamic_schedules.rules import new_record
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import NAME_MAX_LENGTH
 from ...core.schema.stored_as_jobs import SCHEDULE_TASK
+from ...core.schema.tags import labels_of, tags_of
 from ...cron.expressions import (
     find_surprises,
     in_zone,
@@ -75,6 +76,7 @@ class Plan:
         next_at: The due time of the next job, or None if the schedule is paused or has ended.
         paused: Whether the schedule is paused.
         ended: Whether the schedule has reached `until` or `times`. `Node.plans` does not list such a schedule.
+        tags: The tags of the schedule, which its jobs inherit.
     """
 
     name: str
@@ -88,6 +90,7 @@ class Plan:
     next_at: datetime | None
     paused: bool
     ended: bool
+    tags: dict[str, str]
     _hub: HubBase = field(repr=False, compare=False)
     _template: JobTemplate | None = field(default=None, repr=False, compare=False)  # The task that `plan` received.
 
@@ -145,6 +148,7 @@ def _to_plan(record: ScheduleRecord, hub: HubBase, sensitive: Collection[str] = 
         None if pause.is_paused else to_datetime(cursor.next_ms),
         pause.is_paused,
         not record.is_active,
+        dict(definition.tags),
         hub,
     )
 
@@ -158,7 +162,9 @@ async def set_schedule(
         template.definition.refuse_sensitive(arguments, "a schedule")
     (data,) = prepare(hub, template._replace(options=NO_OPTIONS), [arguments]).params
     _check_options(name, template)
-    options = stored_options(template.options._replace(headers=schedule_context(hub, template, name)))
+    labels = labels_of(carried := schedule_context(hub, template, name))
+    headers = tuple([header for header in carried if header not in labels])
+    options = stored_options(template.options._replace(headers=headers, tags=tags_of(labels)))
     definition = ScheduleDefinition(0, timing, template.task, data, options)
     wanted = new_record(name, definition, channel.time_of_day_ms(), next_occurrence_ms)
     record = await send_request(channel, ScheduleRequest("set", wanted), "" if template.definition else template.task)
@@ -230,8 +236,8 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
     if unsupported:
         option = next(iter(unsupported))
         advice = _ADVICE.get(option) or (
-            "the options are `cron`, `tz`, `frequency`, `until`, `times`, `priority`, `announce` and `headers`; "
-            "pass job arguments in `params`"
+            "the options are `cron`, `tz`, `frequency`, `until`, `times`, `priority`, `announce`, `headers` and "
+            "`tags`; pass job arguments in `params`"
         )
         raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
 

@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote
 from ...channel import Channel, channel_of
 from ...codec.dynamic_schedules import decode_request, encode_record, run_key
 from ...core.dynamic_schedules import rules
-from ...core.dynamic_schedules.records import ScheduleRecord
+from ...core.dynamic_schedules.records import TAG_OPTION, ScheduleRecord
 from ...core.schema.ids import NO_JOB, JobId
 from ...core.schema.requests import ChangeSchedule, FindJob, Refusal, Refused
 from ...core.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, ScheduledRun
@@ -67,6 +67,8 @@ def stored_options(options: JobOptions) -> tuple[tuple[str, int], ...]:
     # The stored options have only integer values, so the name of an option holds the whole header.
     for name, value in options.headers:
         stored[f"{_HEADER_OPTION}{quote(name)}={value}"] = 1
+    for name, value in options.tags:
+        stored[f"{TAG_OPTION}{name}={value}"] = 1
     return tuple(sorted((option, int(value)) for option, value in stored.items() if value is not None))
 
 
@@ -79,13 +81,14 @@ def job_options_of(record: ScheduleRecord) -> JobOptions:
         priority=options.get("priority"),
         announce=None if announce is None else bool(announce),
         headers=tuple((unquote(name), value) for name, _, value in headers),
+        tags=record.definition.tags,
     )
 
 
 def prepare_run(record: ScheduleRecord, template: JobTemplate, *, is_regular: bool = False) -> Prepared:
-    """Prepare a job with the arguments of a schedule, and with the headers in `template` as its context."""
+    """Prepare a job with the arguments of a schedule, and with the headers and tags in `template` as its context."""
     # Only a regular run has no caller whose context a hook could add.
-    context = StoredContext(template.options.headers, is_complete=not is_regular)
+    context = StoredContext(template.options, is_complete=not is_regular)
     if not is_regular:
         template = template._replace(middleware=(*template.middleware, _AddHeader(EXTRA_RUN_HEADER, record.name)))
     return Prepared(template, [record.definition.params], stored=context)

@@ -1,0 +1,63 @@
+"""Which tags are valid, and which jobs a filter by tags selects."""
+
+from collections.abc import Callable
+from functools import lru_cache
+
+from ..schema.payloads import CarriedHeaders
+from ..schema.requests import Call, Enqueue, Refusal, Refused
+from ..schema.tags import TAG_NAME_MAX_LENGTH, TAG_VALUE_MAX_LENGTH, TAGS_MAX_COUNT, Tags, tags_of
+from .merged_enqueues import own_carried
+from .releases import Feature
+
+_PUNCTUATION = ".:/-"
+_NAME_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_" + _PUNCTUATION
+
+
+def check_tags(tags: Tags) -> str | None:
+    """Return what is wrong with the tags of a job or of a filter, or None. The text contains no value."""
+    if len(tags) > TAGS_MAX_COUNT:
+        return f"there are {len(tags)} tags, including inherited ones; the limit is {TAGS_MAX_COUNT}"
+    for name, value in tags:
+        if not 0 < len(name) <= TAG_NAME_MAX_LENGTH or name.strip(_NAME_CHARACTERS) or name[0] in _PUNCTUATION:
+            return (
+                f"{name[: 2 * TAG_NAME_MAX_LENGTH]!r} is not a valid name for a tag: use at most {TAG_NAME_MAX_LENGTH} "
+                "ASCII letters, digits and characters of `_.:/-`, and begin with a letter, a digit or `_`"
+            )
+        if not 0 < len(value) <= TAG_VALUE_MAX_LENGTH:
+            return f"the value of the tag {name} has {len(value)} characters, but must have 1 to {TAG_VALUE_MAX_LENGTH}"
+        if value.encode(errors="replace").decode() != value:
+            return f"the value of the tag {name} must be valid Unicode text, without lone surrogates"
+    return None if len(dict(tags)) == len(tags) else "two tags have the same name"
+
+
+_check_known_tags = lru_cache(maxsize=16_384)(check_tags)
+
+
+def check_carried_tags(carried: CarriedHeaders) -> str | None:
+    """Like `check_tags`, for the tags among a job's carried headers."""
+    return _check_known_tags(tags_of(carried))
+
+
+def refuse_tags(tags: Tags, lacking: Callable[[Feature], str]) -> Refused | None:
+    """Refuse tags that are invalid, or that a member would ignore."""
+    if problem := check_tags(tags):
+        return Refused(Refusal.PARAMS_INVALID, f"tags: {problem}")
+    return Refused(Refusal.NOT_UPGRADED, problem) if tags and (problem := lacking(Feature.TAGS)) else None
+
+
+def is_tagged(call: Enqueue) -> bool:
+    """Return whether a call has a job or a workflow step with tags."""
+    return any(map(tags_of, (call.carried, *own_carried(call), *[step.carried for step in call.steps])))
+
+
+def needs_tags(call: Call) -> bool:
+    """Return whether a call needs `Feature.TAGS`."""
+    return type(call) is Enqueue and is_tagged(call)
+
+
+def has_tags(carried: CarriedHeaders, wanted: CarriedHeaders) -> bool:
+    """Return whether a job has all tags of a filter. `wanted` is the result of `tag_headers`."""
+    for header in wanted:  # noqa: SIM110  # A listing calls this for every header, and `all` is three times slower.
+        if header not in carried:
+            return False
+    return True
