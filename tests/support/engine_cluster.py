@@ -30,6 +30,7 @@ from zhero.core.schema.effects import (
     Persist,
     Probe,
     Reply,
+    Scrub,
     Send,
     SendToEndpoint,
     Start,
@@ -284,8 +285,16 @@ class Peer:
             case Persist():
                 self._disk_busy_until_ms = max(cluster.now_ms + self.write_duration_ms, self._disk_busy_until_ms)
                 cluster.later(self._disk_busy_until_ms - cluster.now_ms, partial(self._persist, effect), self)
+            case Scrub():
+                cluster.later(self.write_duration_ms, self._scrub, self)
             case _:
                 pass
+
+    def _scrub(self) -> None:
+        if self.disk is not None and self.can_write:
+            self.disk.remove_from_intake(self.engine.intake.stored_serial)
+            self.disk.remove_from_intake(self.engine.witness.stored_serial, is_witnessed=True)
+        self.do(partial(self.engine.disk.handle_scrubbed, self.can_write))
 
     def _persist(self, persist: Persist) -> None:
         assert self.disk is not None

@@ -17,6 +17,7 @@ from .schema.effects import (
     Preload,
     Probe,
     Reply,
+    Scrub,
     Send,
     SendToEndpoint,
     Start,
@@ -121,7 +122,7 @@ class EffectBuffer:
     def emit(self, event: EngineEvent) -> None:
         self._effects.append(Emit(event))
 
-    def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist | Sync) -> None:
+    def add_effect(self, effect: Send | SendToEndpoint | Connect | Disconnect | Probe | Persist | Sync | Scrub) -> None:
         """Add an action for the runtime to perform, such as sending a frame or writing to the journal."""
         self._effects.append(effect)
 

@@ -23,6 +23,7 @@ from ..core.schema.effects import (
     Preload,
     Probe,
     Reply,
+    Scrub,
     Send,
     SendToEndpoint,
     Start,
@@ -188,6 +189,8 @@ def _format_effect(effect: Effect, max_items: int) -> Iterator[str]:
         yield f"← persist {effect.ticket}: {format_value(effect.ops, max_items)}"
     elif isinstance(effect, Sync):
         yield f"← sync {effect.ticket}"
+    elif isinstance(effect, Scrub):
+        yield "← scrub"
     elif isinstance(effect, Preload):
         yield f"← preload {effect.ticket} to {format_value(effect.to)}"
     else:

@@ -230,12 +230,15 @@ class Compaction:
         jobs_bytes = current_bytes(shard)
         return min(self.bytes, jobs_bytes + shard.results.bytes) + jobs_bytes
 
-    def compact(self, shard: Shard, slack: Slack | None = None) -> tuple[list[JournalChunk], Chunk]:
+    def compact(
+        self, shard: Shard, slack: Slack | None = None, step_bytes: int = 0
+    ) -> tuple[list[JournalChunk], Chunk]:
         """Build the chunks for all tracked changes, and reset the tracking.
 
         Args:
             slack: If given, the compaction is meant to free space. This value then replaces `SLACK_BYTES`, and a
                 rewrite advances even if no job has changed.
+            step_bytes: If given, a rewrite advances by this much.
 
         Returns:
             The new chunks, and the results of the jobs that finished since the last compaction.
@@ -258,7 +261,7 @@ class Compaction:
             shard.results.export_all(changed, results)
         for job in shard.broadcasts:
             builder.add_broadcast(job)
-        self._continue_rewrite(shard, builder, slack)
+        self._continue_rewrite(shard, builder, slack, step_bytes)
         for stored in builder.chunks:
             contents = stored.contents
             contents.origins = shard.lineage.export([*contents.jobs, *[record.job for record in contents.dead]])
@@ -274,16 +277,25 @@ class Compaction:
             self._size -= self._size_before
         return builder.chunks, results
 
-    def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder, slack: Slack | None) -> None:
+    def begin_rewrite(self, shard: Shard) -> None:
+        """Make the next compactions copy all jobs, and then delete the chunks that exist now."""
+        self._to_rewrite = shard.jobs.all_jobs(dead=False)
+        self._to_rewrite[:0] = shard.dead
+        self._rewrite_from, self._size_before = self.next_chunk, self._size
+
+    def _continue_rewrite(
+        self, shard: Shard, builder: _JournalChunkBuilder, slack: Slack | None, step_bytes: int
+    ) -> None:
         """Copy some more unfinished jobs to `builder`, as one step of rewriting the journal.
 
         A rewrite gradually copies all jobs, so that old chunks with outdated data can be deleted. If no rewrite is in
         progress, a new rewrite starts only if the journal has too much outdated data.
         """
-        slack, step_bytes = (Slack(SLACK_BYTES), 0) if slack is None else (slack, REWRITE_STEP_BYTES)
+        slack, step_bytes = (
+            (Slack(SLACK_BYTES), step_bytes) if slack is None else (slack, step_bytes or REWRITE_STEP_BYTES)
+        )
         if not self._rewrite_from and self._size > slack.max_bytes(shard):
-            self._to_rewrite = [*shard.dead, *shard.jobs.live()]
-            self._rewrite_from, self._size_before = self.next_chunk, self._size
+            self.begin_rewrite(shard)
         if self._to_rewrite:
             builder.start_chunk()  # A separate chunk, because the rewrite may repeat jobs of this compaction.
             # The size of the recent changes is that of their chunks or of their log entries, whichever is larger.

@@ -31,6 +31,7 @@ from ...core.schema.effects import (
     Preload,
     Probe,
     Reply,
+    Scrub,
     Send,
     SendToEndpoint,
     Start,
@@ -91,6 +92,7 @@ A simulation that needs more calls fails, because its nodes apparently never bec
 """
 _STEPS_PER_PAIR = 300
 """The further steps for each pair of nodes, whose heartbeats continue while another node is paused for minutes."""
+_SCRUB_POLL_US = 50_000
 _EXIT_DELAY_MAX_US = 300_000
 _CHECK_EVERY = 16
 _MORE_SHARE = 0.25
@@ -377,6 +379,26 @@ class SimNode:
         if self.disk.has_intake and self._simulation.rng.random() < 0.1:
             self.disk.remove_from_intake(witness.stored_serial, is_witnessed=True)
             self._submit_input("review_witness", None, self.engine.disk.review_witness)
+
+    def _scrub(self, serials: tuple[int, int] | None = None) -> None:
+        """Remove the records that the intake and the witness have now, once the journal has stored them."""
+        engine, disk = self.engine, self.disk
+        if self.has_exited:
+            return
+        is_clean = disk is None or not (disk.fails or self.is_disk_failing)
+        if disk is not None and is_clean:
+            serials = serials or (engine.intake.taken_serial, engine.witness.serial)
+            if disk.has_intake and (
+                engine.intake.stored_serial < serials[0] or engine.witness.stored_serial < serials[1]
+            ):
+                self._submit_input("review_witness", None, engine.disk.review_witness)
+                self._simulation.call_later(_SCRUB_POLL_US, partial(self._scrub, serials))
+                return
+            disk.sync()
+            disk.remove_from_intake(engine.intake.stored_serial)
+            disk.remove_from_intake(engine.witness.stored_serial, is_witnessed=True)
+        self._simulation.coverage["scrub"] += 1
+        self._submit_input("scrubbed", is_clean, partial(engine.disk.handle_scrubbed, is_clean))
 
     def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
         self._simulation.coverage[f"disk {fault.value}"] += 1
@@ -853,6 +875,8 @@ class SimNode:
                 self._journal_thread.request_sync(effect.ticket)
             else:
                 self._journal_thread.append(effect)
+        elif isinstance(effect, Scrub):
+            self._scrub()
         elif isinstance(effect, Preload):
             ticket = effect.ticket
             self._submit_input("preloaded", ticket, lambda now_ms: self.engine.network.handle_preloaded(ticket, now_ms))
