@@ -341,13 +341,13 @@ async def test_damaged_file_is_replaced(tmp_path: Path, caplog: pytest.LogCaptur
 async def test_file_of_a_later_release_is_left_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "history.sqlite"
     with closing(sqlite3.connect(file)) as db:
-        db.execute("PRAGMA user_version = 2")
+        db.execute("PRAGMA user_version = 3")
     before = file.read_bytes()
     async with zhero.Node(TASKS, name="web-1", data_dir=tmp_path) as node:
         assert await (await invoice.enqueue(7)).result(timeout=30) == "sent 7"
         assert (await node.history()).silent == ("web-1",)
     assert file.read_bytes() == before
-    assert "format version 2" in caplog.text
+    assert "format version 3" in caplog.text
 
 
 async def test_timeline_separates_minutes_and_hours() -> None:

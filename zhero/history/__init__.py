@@ -7,5 +7,6 @@ the final say on failures and cancellations, and because some jobs finish withou
     queries.py -> the engine -> service.py -> store.py   from a node or a client to every member
 
 The history has no replicas. All nodes in one data directory share one file, and a stopping node hands over what no
-other member can read (`handover.py`).
+other member can read (`handover.py`). `tag_index.py` finds rows by their tags, and `erasure_table.py` those of
+erased jobs.
 """

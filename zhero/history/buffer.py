@@ -91,6 +91,18 @@ class Buffer:
         if size_bytes >= LARGE_ENTRY_BYTES:
             self._on_large_entry()
 
+    def discard(self, is_unwanted: Callable[[Attempt | Ending], bool]) -> None:
+        """Remove some entries. The others are added again one by one, because the event loop may add entries too."""
+        for _ in range(len(self._notable)):
+            entry, size_bytes = self._notable.popleft()
+            if is_unwanted(entry):
+                self._taken_bytes += size_bytes
+            else:
+                self._notable.append((entry, size_bytes))
+        for _ in range(len(self.routine)):
+            if not is_unwanted(attempt := self.routine.popleft()):
+                self.routine.append(attempt)
+
     def take(self, count: int, *, with_routine: bool = True) -> list[Attempt | Ending]:
         """Remove and return up to `count` entries: the notable ones first, and then the newest routine ones."""
         entries: list[Attempt | Ending] = []

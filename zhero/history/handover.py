@@ -17,6 +17,7 @@ from ..core.schema.members import MemberInfo
 from ..errors import ZheroError
 from .archive import Archive, ArchiveUnavailable
 from .records import Batch, Reply, Request, StoreInfo
+from .tag_index import tags_of_row
 from .transport import Ask, ask_member, ask_members
 
 DURABLE_HANDOVER_MAX_S = 2.0
@@ -92,6 +93,9 @@ class Handover:
     async def _move_batches(self, archive: Archive, member: MemberInfo, target: StoreInfo, until_s: float) -> bool:
         """Move at least one batch, newest first. Return False if the member has not accepted one."""
         while batch := await self._take(archive):
+            if not target.knows_tags and any(map(tags_of_row, batch.rows)):  # No search or erasure would find them.
+                await self._in_thread(partial(_put_back, archive, batch))
+                return False
             unsent = Batch(batch.rows, [], batch.starts)
             try:
                 reply = await ask_member(self._ask, Request(target.id, batch=batch), member)

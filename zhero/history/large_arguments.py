@@ -38,6 +38,10 @@ def large_placeholder(size_bytes: int) -> str:
     return f"(about {size_bytes:,} bytes)"
 
 
+def is_large_placeholder(text: str) -> bool:
+    return text.startswith("(about ") and text.endswith(" bytes)")
+
+
 def _read(data: bytes, offset: int) -> tuple[Any, int]:
     """Return the value at `offset`, and the offset of the next value."""
     if data[offset] in (_STRING_32, _BYTES_32):

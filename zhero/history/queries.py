@@ -16,6 +16,7 @@ from ..core.schema.ids import JobId, format_job_id, parse_job_id, step_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.tags import Tags
 from ..core.schema.values import UNFINISHED_STATES, JobState
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
@@ -24,7 +25,7 @@ from ..views.models import JobView, to_datetime
 from ..views.redaction import HIDDEN
 from . import records
 from .attempts import attempt_views
-from .records import Find, Reply, Request, Row, Search, Series
+from .records import Children, Find, Reply, Request, Row, Search, Series
 from .transport import Ask, ask_member, ask_members
 from .views import HistoryPage, LastRuns, Timeline, job_view, saved_step_views, timeline_view
 
@@ -55,14 +56,17 @@ class Stores:
         return len(self._readers)
 
     @classmethod
-    async def of_cluster(cls, ask: Ask) -> Stores:
+    async def of_cluster(cls, ask: Ask, tags: Tags = ()) -> Stores:
+        """List the stores. With `tags`, a member whose release would ignore them counts as silent."""
         stores = cls(ask)
         replies, silent = await ask_members(ask, Request())
         stores.silent.update(silent, [member.name for member, reply in replies if reply.error])
         for member, reply in sorted(replies, key=lambda item: item[1].is_leaving):
             for store in reply.stores:
                 stores.on_disk |= store.on_disk
-                if store.on_disk or not store.is_empty:
+                if tags and not store.knows_tags:
+                    stores.silent.add(member.name)
+                elif store.on_disk or not store.is_empty:
                     stores._readers.setdefault(store.id, []).append(member)
         return stores
 
@@ -106,9 +110,15 @@ async def _build_views(rows: list[Row]) -> list[JobView]:
     return views
 
 
-async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
-    """Return one page of finished jobs. `parent` is the id of the job that they belong to or were enqueued by."""
-    stores = await Stores.of_cluster(ask)
+async def search(ask: Ask, query: Search, parent: str | None, *, tags: Tags = ()) -> HistoryPage:
+    """Return one page of finished jobs.
+
+    Args:
+        parent: The id of the job that they belong to or were enqueued by.
+        tags: Tags that they must all have, in addition to those of `query`.
+    """
+    query = replace(query, tags=query.tags + tags)
+    stores = await Stores.of_cluster(ask, query.tags)
     if parent is not None:
         found = await _find(stores, parse_job_id(parent), parent)
         children = dict.fromkeys(
@@ -134,10 +144,9 @@ async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
 
 
 def attempts_search(query: Search, limit: int) -> Search:
-    """Return the search for the attempts that did not finish their job, by the task and the text of `query`."""
-    return Search(
-        limit, 0, query.before, query.task, statuses=[""], text=query.text, typed_text=query.typed_text, is_brief=True
-    )
+    """Return the search for the attempts that did not end their job, by the task, queue, tags and text of `query`."""
+    search = Search(limit, 0, query.before, query.task, query.queue, statuses=[""], is_brief=True)
+    return replace(search, text=query.text, typed_text=query.typed_text, tags=query.tags)
 
 
 async def _search_stores(stores: Stores, query: Search) -> list[Reply]:
@@ -268,21 +277,38 @@ async def _find(stores: Stores, job: JobId | None, key: str, task: str | None = 
     return Found([row for row in rows if row.job == request.job], enqueued_by, sorted(stores.silent))
 
 
-async def count_by_status(ask: Ask, query: Search) -> Counter[str] | None:
+async def children_of(ask: Ask, job: JobId) -> tuple[list[JobId], list[str]]:
+    """Return the ids of a job's direct children, and the names of the members that have not replied.
+
+    The children are the recorded parts of a workflow or a broadcast, and the jobs that a recorded attempt has invoked
+    or enqueued, whether or not those have finished. The erasure of a job removes this record.
+    """
+    stores, parent = await Stores.of_cluster(ask), job.to_bytes(16)
+    replies = await stores.read(
+        Request(children=Children(parent)),
+        lambda replies: Request(children=Children(parent, replies[-1].children[-16:])),
+    )
+    ids = b"".join([reply.children for reply in replies])
+    children = {JobId(int.from_bytes(ids[start : start + 16])) for start in range(0, len(ids), 16)}
+    return sorted(children - {job}), sorted(stores.silent)
+
+
+async def count_by_status(ask: Ask, query: Search, *, tags: Tags = ()) -> Counter[str] | None:
     """Return the number of finished jobs with each status, or None if a store has not counted its jobs."""
-    stores = await Stores.of_cluster(ask)
+    query = replace(query, tags=query.tags + tags)
+    stores = await Stores.of_cluster(ask, query.tags)
     counts = Counter[str]()
     for reply in await stores.read(Request(count=query), lambda replies: None):
         counts.update(reply.counts)
     return None if stores.silent else counts
 
 
-async def last_runs(ask: Ask) -> LastRuns:
-    """Return the last finished job of each schedule."""
-    stores = await Stores.of_cluster(ask)
+async def last_runs(ask: Ask, *, tags: Tags = ()) -> LastRuns:
+    """Return the last finished job of each schedule, among the jobs that have all of the `tags`."""
+    stores = await Stores.of_cluster(ask, tags)
     replies = await stores.read(
-        Request(last_runs=records.LastRuns()),
-        lambda replies: Request(last_runs=records.LastRuns(replies[-1].batch.rows[-1].schedule)),
+        Request(last_runs=records.LastRuns(tags=tags)),
+        lambda replies: Request(last_runs=records.LastRuns(replies[-1].batch.rows[-1].schedule, tags)),
     )
     newest = {row.schedule: row for row in reversed(_newest_first(replies))}
     views = await _build_views([newest[name] for name in sorted(newest)])

@@ -11,6 +11,7 @@ from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import Selection
 from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.tags import Tags
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
 
@@ -105,6 +106,8 @@ class Details:
         is_result_omitted: Whether the job has a result other than None, which is not stored.
         saved_at_ms: For an interrupted attempt, the end of the job's last durable step, or 1 if its checkpoint has no
             time, or 0 if it has no checkpoint.
+        labels: The headers with the job's tags; see `labels_of`.
+        wall_offset_ms: Wall clock minus engine clock, which converts `enqueued_at_ms` for an erasure.
     """
 
     attempt: int
@@ -130,6 +133,8 @@ class Details:
     interruption: str = ""
     is_result_omitted: bool = False
     saved_at_ms: int = 0
+    labels: CarriedHeaders = ()
+    wall_offset_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -170,6 +175,7 @@ class Search:
         is_brief: Whether to leave out tracebacks and log lines.
         retried: The jobs that match `text` by the error of an attempt, which another store may have. Each has the
             names of the arguments that were redacted from that error.
+        tags: The tags that a job must all have. A store without `StoreInfo.knows_tags` would ignore them.
     """
 
     limit: int
@@ -188,6 +194,7 @@ class Search:
     optional: dict[str, list[bytes]] = field(default_factory=dict[str, list[bytes]])
     is_brief: bool = False
     retried: list[tuple[bytes, tuple[str, ...]]] = field(default_factory=list[tuple[bytes, tuple[str, ...]]])
+    tags: Tags = ()
 
 
 @dataclass(slots=True)
@@ -201,9 +208,18 @@ class Find:
 
 @dataclass(slots=True)
 class LastRuns:
-    """A request for the newest job of each schedule whose name sorts after `after`."""
+    """A request for the newest job of each schedule whose name sorts after `after`, among the jobs with `tags`."""
 
     after: str = ""
+    tags: Tags = ()
+
+
+@dataclass(slots=True)
+class Children:
+    """A request for the ids of the jobs that belong to `job` or that it has enqueued, in order from above `after`."""
+
+    job: bytes
+    after: bytes = b""
 
 
 @dataclass(slots=True)
@@ -257,7 +273,7 @@ class Request:
         batch: Data that a stopping node hands over.
         counters: The job counters that a stopping node hands over, by task and name.
         selection: A filter to convert by the signature of its task.
-        count: A search whose matches are counted by status. Only its period, task, queue and schedule apply.
+        count: A search whose matches are counted by status. Only its period, task, queue, schedule and tags apply.
         limit: A name and a key to resolve by the definitions of the node's tasks.
     """
 
@@ -271,15 +287,21 @@ class Request:
     selection: Selection | None = None
     count: Search | None = None
     limit: LimitQuery | None = None
+    children: Children | None = None
 
 
 @dataclass(slots=True)
 class StoreInfo:
-    """A store that a node can read. Nodes that share a file report the same `id`."""
+    """A store that a node can read. Nodes that share a file report the same `id`.
+
+    Attributes:
+        knows_tags: Whether the node's release indexes, searches and erases rows by their tags.
+    """
 
     id: str
     on_disk: bool
     is_empty: bool = False
+    knows_tags: bool = False
 
 
 @dataclass(slots=True)
@@ -297,6 +319,7 @@ class Reply:
         deleted_until_ms: For a `Search` of a file, the time up to which it has deleted rows with the searched statuses.
         counts: For a `count`, the number of finished jobs by status.
         limit: The resolved limit, if the node has it.
+        children: For `Children`, the ids, in 16 bytes each.
     """
 
     batch: Batch = field(default_factory=Batch)
@@ -311,6 +334,7 @@ class Reply:
     deleted_until_ms: int = 0
     counts: dict[str, int] = field(default_factory=dict[str, int])
     limit: LimitMatch | None = None
+    children: bytes = b""
 
 
 pack_details, unpack_details = packer(Details, "Details")

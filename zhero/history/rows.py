@@ -21,6 +21,7 @@ from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.tags import labels_of
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import StepSpec
 from ..errors import ParamsInvalid
@@ -32,7 +33,7 @@ from ..views.models import status_of
 from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from ..views.step_secrets import redactor_of_steps
 from .buffer import Attempt, Ending
-from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
+from .large_arguments import DECODED_MAX_BYTES, is_large_placeholder, large_placeholder, outline_arguments
 from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, SavedStep, pack_details, position_at
 from .terms import argument_hashes, words_of
 
@@ -71,8 +72,8 @@ class _Facts:
     children: Sequence[JobId] = ()
 
 
-def row_of(entry: Attempt | Ending, node: str) -> Row:
-    """Return the row for a buffer entry. `node` is the name of this node."""
+def row_of(entry: Attempt | Ending, node: str, wall_offset_ms: int = 0) -> Row:
+    """Return the row for a buffer entry. `node` and `wall_offset_ms` are the name and the clock offset of this node."""
     facts = _facts_of_ending(entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
     source, header, is_ending = facts.source, facts.source.header, facts.is_ending
     params = source.params if is_ending or is_sensitive_job(source.params, facts.sensitive) else NO_PARAMS
@@ -80,7 +81,7 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
     # Redacted ids would not be unique, so such a job is stored under its generated id.
     key = header.key if shown.text(header.key) == header.key else ""
     params, values, fields = shown.arguments() if is_ending else (b"", list[object](), b"")
-    details, parent = _details_of(facts, shown, params), _parent_of(source)
+    details, parent = _details_of(facts, shown, params, wall_offset_ms), _parent_of(source)
     error = "" if details.failure is None else f"{details.failure.kind}: {details.failure.message}"
     return Row(
         position_at(facts.at_us) | hash((source.job, source.attempt, is_ending)) % (1 << POSITION_SHIFT),
@@ -99,6 +100,12 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         b"".join([child.to_bytes(16) for child in facts.children]),
         pack_details(details),
     )
+
+
+def may_lack_arguments(stored: dict[str, Any]) -> bool:
+    """Return whether the shortened arguments of a job may end before its real ones do."""
+    last = next(reversed(stored.values()), None)
+    return len(stored) >= SHORTENED_MAX_COUNT or (isinstance(last, str) and is_large_placeholder(last))
 
 
 def _facts_of_ending(ending: Ending) -> _Facts:
@@ -122,7 +129,7 @@ def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
     return _Facts(*ending, is_ending, status, lines, children)
 
 
-def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
+def _details_of(facts: _Facts, shown: _Shown, params: bytes, wall_offset_ms: int) -> Details:
     source, header, step = facts.source, facts.source.header, facts.source.header.step
     lacks_inputs = step is not None and bool(step.inputs) and not source.attempt  # A step gets them when it starts.
     result = shown.result(header, facts.outcome) if facts.is_ending else b""
@@ -152,6 +159,8 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         "" if facts.interruption is None else facts.interruption.value,
         facts.is_ending and not result and facts.outcome.result not in (b"", ENCODED_NONE),
         0 if facts.interruption is None else _saved_at_ms(source.checkpoint),
+        labels_of(header.carried) if header.carried else (),
+        wall_offset_ms,
     )
 
 

@@ -6,6 +6,7 @@ All SQLite work happens in one thread, which starts when it is first needed.
 import asyncio
 import contextlib
 import math
+import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -18,6 +19,7 @@ from ..concurrency.background import BackgroundTasks
 from ..concurrency.blocking import WorkerThread, in_thread
 from ..core.engine import Engine
 from ..core.limits import MIB
+from ..core.rules.erasures import Erasures
 from ..core.rules.search import Selection
 from ..core.schema.history import HistoryHooks
 from ..core.schema.requests import Answer, Call
@@ -40,6 +42,9 @@ WRITE_MAX_COUNT = 1_500
 """The number of rows that a node writes per interval. It bounds the processor time that the history takes from jobs."""
 FLUSH_MAX_S = 1.0
 """How long a node writes its buffers before it answers a query, and before it closes."""
+ERASE_MAX_S = 60.0
+"""How long an erasure waits for other processes that use the file."""
+_ERASE_RETRY_S = 0.05
 MEMORY_MAX_BYTES = 32 * MIB
 """The size limit of a node's store in memory."""
 _MEMORY_WRITE_SHARE = 0.05
@@ -77,11 +82,11 @@ class HistoryService:
         self._loop = asyncio.get_running_loop()
         name, now_s = engine.status.me.name, clock.time_of_day_s
         new_buffer = partial(Buffer, engine.status.limits.jobs_max_bytes, self._write_early)
-        self._memory = self._main = Archive(name, new_buffer(), None, config.retention_s, MEMORY_MAX_BYTES, now_s)
+        self._memory = self._main = Archive(name, new_buffer(), None, config.retention_s, MEMORY_MAX_BYTES, clock)
         self._archives = [self._memory]
         if config.folder is not None and has_journal:
             file = config.folder / HISTORY_FILE
-            self._main = Archive(name, new_buffer(), file, config.retention_s, config.max_bytes, now_s)
+            self._main = Archive(name, new_buffer(), file, config.retention_s, config.max_bytes, clock)
             self._archives.insert(0, self._main)
         self.recorder = Recorder(engine.history, clock, self._main.buffer, self._memory.buffer)
         self._handover = Handover(engine, ask, self._archives, self._run, self._flush)
@@ -94,6 +99,7 @@ class HistoryService:
         self._early_handover: asyncio.Task[None] | None = None
         self._final_handover: asyncio.Task[None] | None = None
         self._is_handed_over = False
+        self._erasures = Erasures()
 
     def start(self, runner: Runner) -> None:
         """Connect the history to the engine and the executor, and start writing."""
@@ -112,10 +118,11 @@ class HistoryService:
     async def close(self) -> None:
         """Write the remaining entries to the file, and close the stores."""
         self._is_closed = True
-        if self._timer is None:
-            return
-        self._timer.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         await self._tasks.cancel_and_wait()
+        if self._timer is None and self._thread is None:
+            return
         self.sample()
         finish = partial(self._write_and_close, self._take_counts())
         if self._thread is not None:
@@ -202,6 +209,36 @@ class HistoryService:
             return reply
 
         return await self._run(flush)
+
+    # --- erasing ------------------------------------------------------------------------------------------------------
+
+    def erase(self, erasures: Erasures, on_done: Callable[[bool], None]) -> None:
+        """Start to remove the entries of erased jobs, and drop those that arrive later.
+
+        Args:
+            erasures: All erasures so far. Those that are complete cost little.
+            on_done: Called once, on the event loop, with whether the files have no trace of these jobs. After False,
+                the caller must try again later.
+        """
+        if self._is_closed:
+            self._loop.call_soon(on_done, False)
+            return
+        self._erasures = erasures
+        erasing = asyncio.Task(self._erase(), name="zhero-history")
+        erasing.add_done_callback(lambda task: on_done(not (task.cancelled() or task.exception())))
+        self._tasks.add(erasing)
+
+    async def _erase(self) -> None:
+        until_s = time.monotonic() + ERASE_MAX_S
+        for archive in reversed(self._archives):  # A failure of the file must not spare the store in memory.
+            while not await self._run(partial(self._erase_latest, archive)):
+                if time.monotonic() >= until_s:
+                    raise ArchiveUnavailable("another process keeps the file busy", is_busy=True)
+                await asyncio.sleep(_ERASE_RETRY_S)
+
+    def _erase_latest(self, archive: Archive) -> bool:
+        """Apply the erasures that are known when the thread is free, so that one rewrite serves all waiting calls."""
+        return archive.erase(self._erasures)
 
     # --- requests -----------------------------------------------------------------------------------------------------
 

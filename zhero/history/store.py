@@ -1,6 +1,10 @@
 """A history store: one SQLite database, in a file or in memory. Only the history's thread uses it.
 
 Several processes can share a file. SQLite's write-ahead log lets them read while one of them writes.
+
+Version 2 adds the index of tags and the erasures. A file gets that version only with its first tag or erasure, so that
+zhero 0.5.0 can open it during a rolling upgrade and after a rollback. The tables of version 1 do not change, so a
+process of 0.5.0 that has opened the file before can go on using it.
 """
 
 import contextlib
@@ -17,17 +21,21 @@ from typing import Any
 from ..codec.search import ParamsSearch
 from ..codec.values import decode_dict
 from ..core.limits import MIB
+from ..core.rules.erasures import Erasures
 from ..core.rules.search import TextSearch
 from ..core.schema.ids import JobId, display_id
+from ..core.schema.tags import Tags
 from ..core.schema.values import Failure
 from ..system.files import private_opener
-from . import counts
+from . import counts, erasure_table, tag_index
+from .erasure_table import ErasureTable, is_row_erased, newer_than
 from .records import (
     LAST_POSITION,
     POSITION_SHIFT,
     REPLY_MAX_BYTES,
     SUSPENSION_MARK,
     Batch,
+    Children,
     Details,
     Find,
     LastRuns,
@@ -41,10 +49,11 @@ from .records import (
     position_at,
     unpack_details,
 )
+from .rows import may_lack_arguments
 from .terms import candidates
 
-VERSION = 1
-"""The version of the file format. It is independent of the journal's version."""
+VERSION = 2
+"""The latest version of the file format. It is independent of the journal's version."""
 BUSY_TIMEOUT_S = 0.5
 """How long a write waits while another process writes to the same file."""
 WAL_MAX_BYTES = 2 * MIB
@@ -79,8 +88,9 @@ _SCHEMA = (
         WITHOUT ROWID""",
     "CREATE TABLE starts (at_ms INTEGER, node TEXT, PRIMARY KEY (at_ms, node)) WITHOUT ROWID",
     "CREATE TABLE meta AS SELECT lower(hex(randomblob(16))) AS id",
-    f"PRAGMA user_version = {VERSION}",
+    "PRAGMA user_version = 1",
 )
+_UPGRADE = (*tag_index.SCHEMA, *erasure_table.SCHEMA, f"PRAGMA user_version = {VERSION}")
 
 
 class NewerFormat(Exception):
@@ -121,10 +131,12 @@ class Store:
         )
         self._db = db = connect()
         self._checkpointer = connect()
+        self._erasures = ErasureTable(db)
         self._variables_max = db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         try:
             if (version := self._value("PRAGMA user_version")) > VERSION:
                 raise NewerFormat(f"the file has format version {version}, but this release reads only {VERSION}")
+            self._version: int = version
             db.execute("PRAGMA wal_autocheckpoint = 0")  # see `_checkpoint`
             if not version:
                 db.execute("PRAGMA auto_vacuum = INCREMENTAL")
@@ -157,6 +169,17 @@ class Store:
     def is_empty(self) -> bool:
         return not self._value("SELECT EXISTS (SELECT 1 FROM jobs) OR EXISTS (SELECT 1 FROM periods)")
 
+    def _is_upgraded(self) -> bool:
+        if self._version < VERSION:  # Another process may have upgraded the file.
+            self._version = self._value("PRAGMA user_version")
+        return self._version >= VERSION
+
+    def _upgrade(self) -> None:
+        if not self._is_upgraded():
+            with self._transaction():
+                for statement in () if self._is_upgraded() else _UPGRADE:
+                    self._db.execute(statement)
+
     def _value(self, query: str, *arguments: object) -> Any:
         return self._db.execute(query, arguments).fetchall()[0][0]
 
@@ -171,11 +194,14 @@ class Store:
         """Merge a full write-ahead log into the file. After a failure, the next write tries again."""
         with contextlib.suppress(OSError, self._db.Error):
             if self._file is not None and os.stat(f"{self._file}-wal").st_size > self._wal_bytes:
-                # Before SQLite 3.51.3, a write that restarts the log during a checkpoint can corrupt the file (the
-                # "WAL-reset bug"). One connection therefore holds the write lock while the other runs the checkpoint.
-                self._db.execute("BEGIN IMMEDIATE")
-                with self._db:
-                    self._checkpointer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+                self._merge_log()
+
+    def _merge_log(self) -> None:
+        # Before SQLite 3.51.3, a write that restarts the log during a checkpoint can corrupt the file (the
+        # "WAL-reset bug"). One connection therefore holds the write lock while the other runs the checkpoint.
+        self._db.execute("BEGIN IMMEDIATE")
+        with self._db:
+            self._checkpointer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def serve(self, request: Request) -> Reply:
         """Carry out a request that names this store."""
@@ -189,6 +215,8 @@ class Store:
             return self.last_runs(request.last_runs)
         if request.series is not None:
             return self.series(request.series)
+        if request.children is not None:
+            return self.children(request.children)
         if request.batch is None:
             return Reply(error="this release does not know the request")
         self.add(request.batch)
@@ -199,15 +227,26 @@ class Store:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def add(self, batch: Batch) -> None:
-        """Store a batch atomically. Counts are added up, and a row that the store already has is ignored."""
-        links = [
-            (row.position, row.children[start : start + 16])
-            for row in batch.rows
-            for start in range(0, len(row.children), 16)
-        ]
+        """Store a batch atomically. Counts are added up, and a row that the store already has is ignored.
+
+        The rows of erased jobs are dropped.
+        """
+        rows, tags = batch.rows, tag_index.index_entries(batch.rows)
+        if tags:
+            self._upgrade()
         periods = [(item.step_s, item.at_s, item.task, item.cells) for item in batch.periods]
         with self._transaction():
-            self._insert("jobs", [*map(_VALUES_OF, batch.rows)])
+            if rows and self._is_upgraded() and (erasures := self._erasures.read()):
+                rows = [row for row in rows if not is_row_erased(erasures, row)]
+                kept = {row.position for row in rows}
+                tags = [entry for entry in tags if entry[0] in kept]
+            links = [
+                (row.position, row.children[start : start + 16])
+                for row in rows
+                for start in range(0, len(row.children), 16)
+            ]
+            self._insert("jobs", [*map(_VALUES_OF, rows)])
+            self._insert("tags", tags)
             self._insert("links", links)
             self._insert("starts", batch.starts)
             self._insert(
@@ -309,6 +348,39 @@ class Store:
                 self._insert("periods", [(0, until_s, kind, counts.pack_cells({}))])
         return last, size_bytes
 
+    # --- erasing ------------------------------------------------------------------------------------------------------
+
+    def add_erasures(self, erasures: Erasures) -> None:
+        """Store the erasures that are new. From now on, no process adds a row of their jobs."""
+        self._upgrade()
+        if added := newer_than(self._erasures.read(), erasures):
+            with self._transaction():
+                self._insert("erasures", [(None, key, at_ms, 0) for key, at_ms in added])
+
+    def complete_erasures(self, check_space: Callable[[int], None]) -> bool:
+        """Remove the rows of the stored erasures, and their traces. Return False if another process delays that.
+
+        Args:
+            check_space: Raises an exception if the disk cannot spare this number of bytes.
+        """
+        number, erasures = self._erasures.read_incomplete()
+        if erasures:
+            for positions in filter(None, self._erasures.erased_positions(erasures)):
+                with self._transaction():
+                    self._db.execute(f"DELETE FROM jobs WHERE position IN ({','.join(map(str, positions))})")
+            if self._file is not None:
+                # Free pages keep deleted rows, including those that were pruned long ago, and the unused part of a page
+                # can keep rows that have moved. Only a new copy has neither. It passes through a temporary file and the
+                # write-ahead log.
+                check_space(2 * self._used_pages() * _PAGE_BYTES)
+                self._db.execute("VACUUM")
+            self._erasures.mark_complete(number)
+        if self._file is None:
+            return True
+        # The log keeps earlier versions of pages. This mode takes the write lock itself, and waits for all readers.
+        self._merge_log()
+        return not self._value("PRAGMA wal_checkpoint(TRUNCATE)")
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def search(self, search: Search) -> Reply:
@@ -317,6 +389,7 @@ class Store:
         where.add("position >= ? AND position < ?", search.first, search.before)
         checks = self._filter_contents(search, where)
         _filter_columns(search, where)
+        self._filter_tags(search.tags, where)
         query = f"{where.text} ORDER BY position DESC"
         reply = self._read(
             query,
@@ -347,6 +420,11 @@ class Store:
             checks.append(partial(self._has_text, text_search, retried))
         return checks
 
+    def _filter_tags(self, tags: Tags, where: _Conditions) -> None:
+        if tags:
+            condition, values = tag_index.tags_condition(self._db, tags) if self._is_upgraded() else ("0", [])
+            where.add(condition, *values)
+
     def _count_dropped(self, search: Search) -> int:
         """Return how many jobs were not recorded in the hours that a search covers."""
         first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
@@ -361,11 +439,15 @@ class Store:
         return max((1000 * at_s for at_s, kind in marks if kind in kinds), default=0)
 
     def count(self, search: Search) -> Reply:
-        """Count the finished jobs of a period, a task, a queue and a schedule by their status."""
-        filters = "? IN ('', task) AND ? IN ('', queue) AND ? IN ('', schedule)"
-        query = f"SELECT status, count(*) FROM jobs WHERE position >= ? AND position < ? AND status != '' AND {filters}"
-        arguments = [search.first, search.before, search.task, search.queue, search.schedule]
-        return Reply(counts=dict(self._db.execute(f"{query} GROUP BY status", arguments).fetchall()))
+        """Count the finished jobs of a period, a task, a queue, a schedule and some tags by their status."""
+        where = _Conditions()
+        where.add("position >= ? AND position < ? AND status != ''", search.first, search.before)
+        where.add(
+            "? IN ('', task) AND ? IN ('', queue) AND ? IN ('', schedule)", search.task, search.queue, search.schedule
+        )
+        self._filter_tags(search.tags, where)
+        query = f"SELECT status, count(*) FROM jobs WHERE {where.text} GROUP BY status"
+        return Reply(counts=dict(self._db.execute(query, where.arguments).fetchall()))
 
     def _has_text(self, search: TextSearch, retried: dict[bytes, tuple[str, ...]], row: Row) -> bool:
         if search.is_in_names(JobId(int.from_bytes(row.job)), row.task, row.key):
@@ -403,8 +485,20 @@ class Store:
 
     def last_runs(self, request: LastRuns) -> Reply:
         """Return the newest job of each schedule."""
-        newest = "SELECT max(position) FROM jobs WHERE schedule != '' AND schedule > ? GROUP BY schedule"
-        return self._read(f"position IN ({newest}) ORDER BY schedule", [request.after])
+        where = _Conditions()
+        where.add("schedule != '' AND schedule > ?", request.after)
+        self._filter_tags(request.tags, where)
+        newest = f"SELECT max(position) FROM jobs WHERE {where.text} GROUP BY schedule"
+        return self._read(f"position IN ({newest}) ORDER BY schedule", where.arguments)
+
+    def children(self, request: Children) -> Reply:
+        """Return the ids of the parts of a workflow or a broadcast, and of the jobs that a job has enqueued."""
+        parts = "SELECT job AS id FROM jobs WHERE parent != x'' AND parent = ?"
+        enqueued = "SELECT child FROM jobs JOIN links USING (position) WHERE job = ?"
+        page = f"SELECT id FROM ({parts} UNION {enqueued}) WHERE id > ? ORDER BY id LIMIT {REPLY_MAX_BYTES // 16}"
+        text = self._value(f"SELECT group_concat(hex(id)) FROM ({page})", request.job, request.job, request.after)
+        ids = b"".join(sorted(map(bytes.fromhex, text.split(",")))) if text else b""
+        return Reply(children=ids, has_more=len(ids) >= REPLY_MAX_BYTES)
 
     def series(self, series: Series) -> Reply:
         """Return counts and node starts. A reply that does not fit ends with all tasks of a period."""
@@ -500,4 +594,4 @@ def _has_or_omits(name: str, hashes: list[bytes], row: Row) -> bool:
         return True
     details: Details = unpack_details(row.details)
     params = decode_dict(details.params)
-    return params is not None and name not in params
+    return params is not None and name not in params and not (details.is_cut and may_lack_arguments(params))

@@ -153,8 +153,10 @@ def test_repeated_rows_are_ignored_and_counts_are_added() -> None:
         assert store.is_empty
 
 
-def test_file_has_its_own_format_version(tmp_path: Path) -> None:
-    Store(tmp_path / "history", DAY_S, MIB).close()
+def test_file_without_tags_has_the_first_format_version(tmp_path: Path) -> None:
+    with closing(Store(tmp_path / "history", DAY_S, MIB)) as store:
+        store.add(Batch([row(NOW_S)]))
+        assert not store.search(Search(1, tags=(("tenant", "acme"),))).batch
     with closing(sqlite3.connect(tmp_path / "history")) as db:
         assert db.execute("PRAGMA user_version").fetchone() == (1,)
 
