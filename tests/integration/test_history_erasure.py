@@ -19,7 +19,7 @@ from zhero.core.rules.erasures import Erasures, key_of_job
 from zhero.core.schema.ids import JobId, parse_job_id
 from zhero.core.schema.tags import tag_headers
 from zhero.history.counts import DAY_S
-from zhero.history.queries import children_of
+from zhero.history.queries import children_of, search
 from zhero.history.records import Batch, Search, pack_details, unpack_details
 from zhero.history.service import HistoryService
 from zhero.history.store import Store
@@ -69,7 +69,7 @@ def id_of(job: Any) -> JobId:
 @pytest.mark.anyio
 async def test_nodes_that_share_a_file_erase_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     services, start = list[HistoryService](), HistoryService.start
-    monkeypatch.setattr(HistoryService, "start", lambda self, runner: (services.append(self), start(self, runner)))
+    monkeypatch.setattr(HistoryService, "start", lambda self, runner: services.append(self) or start(self, runner))
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pyproject.toml").touch()
     async with zhero.Node([echo], name="a", data_dir="auto") as node, zhero.Node([echo], name="b", data_dir="auto"):
@@ -96,6 +96,17 @@ async def test_children_of_a_job_and_of_a_workflow(tmp_path: Path) -> None:
             children, silent = await children_of(channel_of(node).ask, id_of(job))
             assert (len(children), silent) == (count, [])
             assert {(await node.job(f"{child:032x}")).name for child in children} == {"echo"}
+
+
+@pytest.mark.anyio
+async def test_entries_show_their_tags_and_are_found_by_them(tmp_path: Path) -> None:
+    async with zhero.Node([echo, parent], data_dir=tmp_path) as node:
+        await (await parent.options(tags=dict(TAGS)).enqueue()).result(PATIENCE_S)
+        await (await echo.options(tags={"tenant": "acme2"}).enqueue("other")).result(PATIENCE_S)
+        await (await echo.options(tags=dict(TAGS), run_in=60).enqueue("cancelled")).cancel()
+        page = await search(channel_of(node).ask, Search(10, task="echo"), None, tags=TAGS)
+        assert sorted(job.params["text"] for job in page) == ["cancelled", "enqueued", "invoked"]
+        assert [job.tags for job in page] == [dict(TAGS)] * 3
 
 
 def add_tagged_copy(file: Path) -> None:

@@ -12,6 +12,7 @@ from ..codec.values import decode, decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
+from ..core.schema.tags import tags_of
 from ..errors import ParamsInvalid
 from ..views.durable_steps import DurableStepView, StepKind, StepOutcome
 from ..views.models import JobView, as_finished, to_datetime, to_json_value, to_step_view
@@ -191,6 +192,7 @@ def job_view(row: Row) -> JobView:
         can_run_again=details.is_exact
         and not (is_broadcast_child or row.task == WORKFLOW_TASK or (details.step is not None and details.step.each)),
         schedule=row.schedule or None,
+        tags=dict(tags_of(details.labels)),
     )
     return as_finished(view, row.status or details.attempt_status, details.failure)
 
