@@ -10,6 +10,7 @@ from ..cluster.cluster import Cluster
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
+from ..core.rules.erasures import Erasures
 from ..core.schema.events import EngineEvent
 from ..core.schema.requests import Answer, Call, ChangeSchedule, Enqueue, PauseJobs
 from ..errors import ConfigError, NotRunning
@@ -32,6 +33,8 @@ class History(Protocol):
     def start(self, runner: Runner) -> None: ...
 
     def sample(self) -> None: ...
+
+    def erase(self, erasures: Erasures, on_done: Callable[[bool], None]) -> None: ...
 
     def begin_leaving(self) -> None: ...
 

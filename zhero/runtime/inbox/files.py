@@ -63,6 +63,11 @@ class InboxEntry(NamedTuple):
             return None
         return entry if entry.name == name else None
 
+    @classmethod
+    def of_file(cls, name: str) -> InboxEntry | None:
+        """Like `parse`, but also return the entry that a temporary file is about to become."""
+        return cls.parse(name.rsplit(".", 2)[0] if name.endswith(_TEMPORARY_SUFFIX) else name)
+
 
 def _file_name_of(task: str) -> str:
     return blake2b(task.encode(errors="backslashreplace"), digest_size=16).hexdigest()
@@ -106,6 +111,13 @@ class Inbox:
             sync_directory(self.data_dir)
         record = pack_record(call)
         entry = InboxEntry(called_at_ns, call.jobs[0][0], len(record) - HEADER_BYTES)
+        self._write_file(entry, record)
+        # A node may already have read the file, so an error must no longer be reported as a refusal.
+        with contextlib.suppress(OSError):
+            sync_directory(self.folder)
+        return entry
+
+    def _write_file(self, entry: InboxEntry, record: bytes) -> None:
         temporary = self.folder / f"{entry.name}.{os.getpid()}{_TEMPORARY_SUFFIX}"
         try:
             with open(temporary, "wb", opener=private_opener) as file:
@@ -117,10 +129,6 @@ class Inbox:
             with contextlib.suppress(OSError):
                 temporary.unlink()
             raise
-        # A node may already have read the file, so an error must no longer be reported as a refusal.
-        with contextlib.suppress(OSError):
-            sync_directory(self.folder)
-        return entry
 
     def __contains__(self, entry: InboxEntry) -> bool:
         return os.path.exists(self.folder / entry.name)
@@ -174,6 +182,10 @@ class Inbox:
         call.is_in_doubt = os.path.exists(self.folder / f"{entry.name}{_HELD_SUFFIX}")
         return call
 
+    def replace(self, entry: InboxEntry, call: Enqueue) -> None:
+        """Change a stored call atomically. The file keeps its name, and the caller syncs the directory."""
+        self._write_file(entry, pack_record(call))
+
     def hold(self, entry: InboxEntry) -> None:
         """Record that a call may have started its job, so that no owner accepts it as a new one."""
         os.close(private_opener(self.folder / f"{entry.name}{_HELD_SUFFIX}", os.O_WRONLY | os.O_CREAT))
@@ -186,8 +198,8 @@ class Inbox:
                 if file.stat().st_mtime < time.time() - INCOMPLETE_TTL_S:
                     file.unlink()
 
-    def remove(self, entries: list[InboxEntry]) -> None:
-        """Remove calls that the cluster has accepted.
+    def remove(self, entries: list[InboxEntry], *, syncs: bool = True) -> None:
+        """Remove calls that the cluster has accepted or erased.
 
         Raises:
             OSError: A file cannot be removed.
@@ -195,4 +207,5 @@ class Inbox:
         for entry in entries:
             remove(self.folder / entry.name)
             (self.folder / f"{entry.name}{_HELD_SUFFIX}").unlink(missing_ok=True)
-        sync_directory(self.folder)
+        if syncs:
+            sync_directory(self.folder)

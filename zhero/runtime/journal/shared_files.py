@@ -65,6 +65,7 @@ class SharedFiles:
         self._registry = registry
         self._rng = Random()  # `os.urandom` would release the GIL.
         self._files: dict[bytes, _File] = {}
+        self._creating: set[bytes] = set()
         self._unwritten: dict[bytes, bytes] = {}
         self._unsynced: set[bytes] = set()
         self._to_sync: set[bytes] = set()
@@ -75,8 +76,8 @@ class SharedFiles:
 
     @property
     def ids(self) -> list[bytes]:
-        """The payloads that have a file."""
-        return [*self._files]
+        """The payloads that have a file, or whose file a caller is writing."""
+        return [*self._creating, *self._files]  # in this order, because a caller moves its id to `_files`
 
     @property
     def pinned_ids(self) -> list[bytes]:
@@ -116,14 +117,17 @@ class SharedFiles:
             return None
         payload_id = new_shared_id(self._slot, self._rng)
         try:
+            self._creating.add(payload_id)
             write_new_payload(self._path(payload_id), payload_id, value)
+            self._files[payload_id] = _File(len(value), is_pinned=True)
         except BaseException as error:
             with contextlib.suppress(OSError):
                 os.unlink(self._path(payload_id))
             if isinstance(error, OSError):
                 return None
             raise
-        self._files[payload_id] = _File(len(value), is_pinned=True)
+        finally:
+            self._creating.discard(payload_id)
         self._unsynced.add(payload_id)
         self._registry.add_created(payload_id, value)
         return payload_id

@@ -115,6 +115,14 @@ class WitnessFiles:
                 if self._directory is not None:
                     self._directory.remove(name)
 
+    def seal(self) -> list[Path]:
+        """Write no more to the present files, and return them. `remove_stored` removes each when its time has come."""
+        for shard_id in [*self._open]:
+            self._close_file(shard_id)
+        paths = [path for path in intake_paths(self.folder) if path.suffix == WITNESSED_SUFFIX]
+        self._closed = dict.fromkeys([path.name for path in paths], 0) | self._closed  # A removal may have failed.
+        return paths
+
     def close(self, *, is_journal_complete: bool) -> None:
         """Close all files, and remove those that the journal's last write has made unnecessary."""
         for shard_id in [*self._open]:

@@ -261,3 +261,30 @@ def test_call_without_room_writes_no_payload_file(callers):
     callers.intake.withdraw()
     assert not callers.store(admitted)
     assert not [*(callers.folder / PAYLOADS_DIR).iterdir()]
+
+
+def test_sealed_file_stays_until_its_callers_have_finished_and_passes_no_stored_record_on(callers):
+    writer = callers.journal.intake
+    admitted = callers.intake.prepare(Enqueue("t", [(JobId(1), b"secret")]), callers.peer.clock_ms)
+    slow_call = writer.reserve(admitted)
+    callers.read()
+    callers.cluster.until(lambda: callers.intake.stored_serial == admitted.serial)
+    [sealed] = callers.journal.between_writes(writer.seal).result(PATIENCE_S)
+    assert callers.accept(2)
+    assert callers.stored_jobs() == [2]
+    for is_finished in (False, True):
+        assert not is_finished or writer.complete(slow_call)
+        callers.journal.between_writes(lambda: writer.remove_stored(includes_current=True)).result(PATIENCE_S)
+        assert writer.has_sealed is not is_finished
+    assert not sealed.exists()
+    assert callers.stored_jobs() == [2]
+
+
+def test_sealed_file_stays_until_the_journal_has_its_jobs(callers):
+    writer = callers.journal.intake
+    assert callers.accept(1)
+    callers.journal.between_writes(writer.seal).result(PATIENCE_S)
+    assert callers.accept(2)
+    callers.journal.between_writes(lambda: writer.remove_stored(includes_current=True)).result(PATIENCE_S)
+    callers.journal.between_writes(callers.journal.purge).result(PATIENCE_S)
+    assert inspect_journal(callers.killed_copy()).jobs == 2
