@@ -237,8 +237,8 @@ async def test_invalid_query_gets_400_with_a_reason(node: TestNode, endpoint: st
 
 
 @pytest.mark.parametrize("action", ["pause", "resume"])
-@pytest.mark.parametrize("payload", [{}, {"task": "double", "queue": "video"}, {"queue": 7}])
-async def test_pause_needs_either_a_task_or_a_queue(node: TestNode, action: str, payload: dict[str, Any]) -> None:
+@pytest.mark.parametrize("payload", [{}, {"task": "double", "tags": {}}, {"queue": 7}])
+async def test_pause_needs_a_valid_filter(node: TestNode, action: str, payload: dict[str, Any]) -> None:
     assert (await post(node, action, 400, **payload))["error"]
 
 

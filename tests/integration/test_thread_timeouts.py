@@ -13,6 +13,7 @@ import zhero
 from tests.support.waiting import until
 from zhero.channel import channel_of
 from zhero.cli.main import main
+from zhero.core.schema.selectors import Selector
 from zhero.queries import waiting
 
 pytestmark = pytest.mark.anyio
@@ -179,7 +180,7 @@ async def test_thread_that_a_bulk_cancellation_spares_is_still_retried() -> None
     async with zhero.Node([send]) as node:
         await node.pause(send)
         job = await send.enqueue()
-        selection = await waiting.select(channel_of(node), None, None, None, None)
+        selection = await waiting.select(channel_of(node), Selector(), None, None)
         await node.resume(send)
         await until(lambda: starts)
         assert (len(selection.jobs), await waiting.cancel(channel_of(node), selection)) == (1, 0)

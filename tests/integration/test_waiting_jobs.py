@@ -18,6 +18,7 @@ from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.cli.main import main
 from zhero.core.schema.ids import JobId
+from zhero.core.schema.selectors import Selector
 from zhero.queries import bulk, waiting
 
 pytestmark = pytest.mark.anyio
@@ -182,7 +183,7 @@ async def test_job_that_starts_or_arrives_after_the_selection_is_spared(node: zh
 async def test_job_that_gets_new_arguments_after_the_selection_is_spared(node: zhero.Node) -> None:
     for key, version in (("a", 1), ("b", 1), ("b", 2), ("c", 1), ("c", 2)):
         await index.options(run_in=HOUR_S).enqueue(key, version)
-    selection = await waiting.select(channel_of(node), "index", None, None, None)
+    selection = await waiting.select(channel_of(node), Selector("index"), None, None)
     later = [await index.options(run_in=HOUR_S).enqueue(key, 3) for key in "ab"]
     assert await waiting.cancel(channel_of(node), selection) == 1
     assert set(await node.all_jobs(index)) == {job.id for job in later}

@@ -105,6 +105,7 @@ async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Bro
             await spare_steps_and_replaced_jobs(tab, node)
             await refuse_an_outdated_filter(tab, node)
             await repeat_a_failed_part(tab)
+            await pause_and_cancel_one_tenant(tab, node)
 
 
 @pytest.mark.release
@@ -166,6 +167,26 @@ async def cancel_the_counted_jobs(tab: Window, node: zhero.Node) -> None:
     assert shown == ["0/600", "500/600"]
     assert set(await node.all_jobs(mail)) == {other.id, later.id}
     await page.unroute("**/api/cancel-waiting")
+
+
+async def pause_and_cancel_one_tenant(tab: Window, node: zhero.Node) -> None:
+    tenant = f"Ann's {MARKUP}"
+    await mail.options(run_in=3_600, tags={"tenant": tenant}).enqueue("tagged")
+    other = await mail.options(run_in=3_600, tags={"tenant": f"{tenant}2"}).enqueue("tagged")
+    await tab.go("jobs?stage=scheduled&text=tagged")
+    await tab.page.get_by_role("link", name=f"tenant={tenant}", exact=True).click()
+    await expect(tab.rows()).to_have_count(1)
+    await tab.press("Pause matching")
+    await tab.confirm("Pause")
+    await expect(resume := tab.page.get_by_role("button", name="Resume")).to_be_visible()
+    assert [pause.tags for pause in (await node.status()).pauses] == [{"tenant": tenant}]
+    await tab.check("tags")
+    await resume.click()
+    await expect(resume).to_be_hidden()
+    await tab.press("Cancel all matching")
+    await tab.confirm("Cancel jobs")
+    await expect(tab.page.locator("#notifications")).to_contain_text("1 job cancelled.")
+    assert [*await node.all_jobs(params={"to": "tagged"})] == [other.id]
 
 
 async def spare_steps_and_replaced_jobs(tab: Window, node: zhero.Node) -> None:

@@ -45,4 +45,4 @@ def dynamic_state(status: ClusterView, plan: Plan) -> str | None:
 
 
 def _is_paused(status: ClusterView, task: str) -> bool:
-    return any(pause.name == task and not pause.where for pause in status.pauses)
+    return any(pause.name == task and not (pause.where or pause.is_scoped) for pause in status.pauses)

@@ -19,6 +19,7 @@ from ..views.internal_tasks import fold_internal_tasks
 from ..views.outcomes import Outcomes
 from .durable_steps import send
 from .durations import durations
+from .filters import filter_of
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
 from .job_text import return_value
@@ -95,7 +96,7 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         print(f"{pluralize(await _for_each_held_job(client, client.retry), 'held job')} will run")
         return True
     if args.id is None:
-        count = await client.retry_failed(args.all, text=args.text, error=args.error)
+        count = await client.retry_failed(**filter_of(args, args.all).keywords, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} will run again")
         return True
     with suppress(JobNotFound):  # The history may have the job.
@@ -109,7 +110,7 @@ async def discard(client: Client, args: argparse.Namespace) -> bool:
         print(f"{pluralize(await _for_each_held_job(client, client.discard), 'held job')} discarded")
         return True
     if args.id is None:
-        count = await client.discard_failed(args.all, text=args.text, error=args.error)
+        count = await client.discard_failed(**filter_of(args, args.all).keywords, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} discarded")
         return True
     return report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..channel import channel_of
 from ..client import Client
+from ..codec.values import encode
 from ..errors import ConfigError
 from ..exports.contents import Contents, Progress, no_progress
 from ..exports.file_format import export_lines, read_export, write_export
@@ -15,6 +16,7 @@ from ..exports.from_cluster import contents_of_cluster
 from ..exports.from_journals import StoppedCluster, list_jobs, read_stopped_cluster
 from ..exports.restore import restore
 from ..views.exports import ExportSummary, ImportSummary
+from .filters import filter_of
 from .job_lists import list_limit, newest_in_period, show_failed, show_jobs
 from .output import pluralize, print_notice
 from .parser import connection_settings
@@ -47,11 +49,13 @@ def run_export_command(args: argparse.Namespace) -> bool:
         for name in ("stage", "queue", "group", "attempts", "error"):
             if getattr(args, name, None):
                 raise ConfigError(f"--{name} needs a running cluster: remove it, or remove --data-dir")
+        given = filter_of(args, args.name)
+        selector = given.without_params()._replace(where=encode(dict(args.params), "params"))
         cluster = _read_journals(args, _ProgressLines() if sys.stderr.isatty() else no_progress)
         if args.command == "failed":
-            show_failed(newest_in_period(list_jobs(cluster, args.name, args.text, None, dead=True), args), args)
+            show_failed(newest_in_period(list_jobs(cluster, selector, args.text, None, dead=True), args), args)
         else:
-            show_jobs(list_jobs(cluster, args.name, args.text, list_limit(args), dead=False), args)
+            show_jobs(list_jobs(cluster, selector, args.text, list_limit(args), dead=False), args)
         for warning in cluster.warnings:
             print_notice(warning)
     return True

@@ -30,7 +30,7 @@ from ..views.local_times import format_time
 from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
 from .job_output import follow_output
-from .job_text import format_progress, format_reason, format_value, return_value, shorten
+from .job_text import format_progress, format_reason, format_tags, format_value, return_value, shorten
 from .output import (
     Untruncated,
     pluralize,
@@ -138,6 +138,7 @@ def _job_fields(job: JobView, obstacle: str | None) -> Iterator[tuple[str, objec
     yield "id", job.id
     yield "task", task_label(job.name)
     yield "queue", job.queue_name
+    yield "tags", format_tags(job)
     yield "state", " ".join(_describe_state(job, can_retry=obstacle is None))
     yield "no retry", obstacle
     yield "reason", format_reason(job.reason)

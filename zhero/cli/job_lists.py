@@ -11,14 +11,16 @@ from ..client import Client
 from ..diagnostics.durations import format_duration
 from ..errors import ConfigError
 from ..history.arguments import parse_period
-from ..queries.failures import FailureGroups, group_attempts, group_failures
+from ..queries.failures import FailureGroups, group_failures
 from ..queries.filters import warn_if_unknown
+from ..tasks.selections import group_failed_attempts
 from ..views.internal_tasks import task_label
 from ..views.job_notes import represents_others
 from ..views.local_times import format_time
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
-from .job_text import format_params, format_progress, format_reason, return_value
+from .filters import filter_of
+from .job_text import format_params, format_progress, format_reason, format_tags, return_value
 from .output import Untruncated, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
@@ -26,7 +28,7 @@ from .parser import DEFAULT_LIST_COUNT
 async def jobs(client: Client, args: argparse.Namespace) -> bool:
     try:
         page = await client.all_jobs(
-            args.name, queue=args.queue, stage=args.stage, text=args.text, limit=list_limit(args)
+            **filter_of(args, args.name).keywords, stage=args.stage, text=args.text, limit=list_limit(args)
         )
     except ValueError as error:
         raise ConfigError(str(error)) from None
@@ -47,22 +49,23 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
+    given = filter_of(args, args.name)
     if args.attempts:
-        groups = await group_attempts(channel_of(client), args.name, args.text, (args.since, args.until))
+        groups = await group_failed_attempts(client, given, args.text, (args.since, args.until))
         if args.name and not groups:
             await warn_if_unknown(channel_of(client), args.name)
         _show_groups(groups, args)
     elif args.error is not None or args.since is not None or args.until is not None:
         # The members select neither by group nor by time, so a page of a given size might contain none of the jobs.
-        found = await client.failed_jobs(args.name, text=args.text, error=args.error)
+        found = await client.failed_jobs(**given.keywords, text=args.text, error=args.error)
         if args.group:
             _show_groups(await group_failures(_in_period(found, args), found.silent), args)
         else:
             show_failed(newest_in_period(found, args), args)
     elif args.group:
-        _show_groups(await client.failure_groups(args.name, text=args.text), args)
+        _show_groups(await client.failure_groups(**given.keywords, text=args.text), args)
     else:
-        show_failed(await client.failed_jobs(args.name, text=args.text, limit=list_limit(args)), args)
+        show_failed(await client.failed_jobs(**given.keywords, text=args.text, limit=list_limit(args)), args)
     return True
 
 
@@ -132,10 +135,14 @@ def _show_list(
     cells: Callable[[JobView], Sequence[object]],
 ) -> None:
     """Print jobs as JSON, or as a table in which `columns` follow the id and the task."""
+    listed = list(jobs)
     if args.json:
-        show_json(list(jobs))
+        show_json(listed)
+    elif any(job.tags for job in listed):
+        rows = ((job.id, task_label(job.name), format_tags(job), *cells(job)) for job in listed)
+        show_table(("ID", "TASK", "TAGS", *columns), rows)
     else:
-        show_table(("ID", "TASK", *columns), ((job.id, task_label(job.name), *cells(job)) for job in jobs))
+        show_table(("ID", "TASK", *columns), ((job.id, task_label(job.name), *cells(job)) for job in listed))
 
 
 def _note_missing_jobs(page: JobViews, args: argparse.Namespace) -> None:
@@ -146,11 +153,9 @@ def _note_missing_jobs(page: JobViews, args: argparse.Namespace) -> None:
 
 async def history(client: Client, args: argparse.Namespace) -> bool:
     page = await client.history(
-        args.name,
-        params=dict(args.params) or None,
+        **filter_of(args, args.name).keywords,
         status=args.status,
         text=args.text,
-        queue=args.queue,
         parent=args.parent,
         since=args.since,
         until=args.until,

@@ -1,5 +1,6 @@
 """The text forms of a job's task, state, arguments and reason for waiting, which several commands print."""
 
+import shlex
 from typing import cast
 
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
@@ -19,6 +20,11 @@ def format_params(job: JobView) -> str:
     if job.omitted_params_bytes:
         return f"({job.omitted_params_bytes:,} bytes, not listed)"
     return " ".join(f"{key}={format_value(value)}" for key, value in job.params.items())
+
+
+def format_tags(job: JobView) -> str | None:
+    """Format the tags of a job on one line, as `--tag` takes them in a shell."""
+    return " ".join(f"{name}={shlex.quote(value)}" for name, value in job.tags.items()) or None
 
 
 def format_value(value: object) -> str:

@@ -52,8 +52,10 @@ class Parser(argparse.ArgumentParser):
             command.error(problem)
         if args.command == "cancel" and (problem := _cancel_problem(args)):
             command.error(problem)
-        if args.command in ("pause", "resume") and args.queue is not None and args.params:
-            command.error("-p selects jobs of a task, and cannot be used with --queue")
+        if args.command in ("pause", "resume") and args.name is None and not _has_exact_filter(args):
+            command.error("one of NAME, --queue, --tag and --param is required")
+        if args.command == "plan" and args.act is not None and args.tags:
+            command.error("--tag sets the tags of a schedule, and cannot be used with another action")
         if args.command == "limits" and (problem := limit_options_problem(args)):
             command.error(problem)
         if args.command == "status" and args.wait is not None and not args.check:
@@ -80,20 +82,25 @@ def _with_suggestion(message: str, unknown: str, known: list[str]) -> str:
     return f"{message}; did you mean {suggestion}?" if suggestion else message
 
 
+def _has_exact_filter(args: argparse.Namespace) -> bool:
+    return args.queue is not None or bool(args.tags or args.params)
+
+
 def _target_problem(args: argparse.Namespace) -> str | None:
     """Return what is wrong with the selection of jobs for `zhero retry` or `zhero discard`, or None."""
-    has_filter = args.text is not None or args.error is not None
+    has_filter = args.text is not None or args.error is not None or _has_exact_filter(args)
     if getattr(args, "from_step", None) is not None and args.id is None:
         return "--from-step needs the ID of one job"
     if args.id is not None or args.held:
-        return "--text and --error select failed jobs, and cannot be used with an ID or --held" if has_filter else None
-    return None if has_filter or args.all is not None else "one of ID, --all, --text, --error and --held is required"
+        return "a filter selects failed jobs, and cannot be used with an ID or --held" if has_filter else None
+    required = "one of ID, --all, --queue, --tag, --param, --text, --error and --held is required"
+    return None if has_filter or args.all is not None else required
 
 
 def _cancel_problem(args: argparse.Namespace) -> str | None:
-    has_filter = any((args.all, args.queue, args.stage, args.text))
+    has_filter = any((args.all, args.stage, args.text)) or _has_exact_filter(args)
     if args.id is None:
-        return None if has_filter else "one of ID, --all, --queue, --stage and --text is required"
+        return None if has_filter else "one of ID, --all, --queue, --tag, --param, --stage and --text is required"
     return "an ID cannot be used with a filter or --until" if has_filter or args.until is not None else None
 
 
@@ -204,7 +211,6 @@ def _add_job_queries(add: _AddCommand) -> None:
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
     failed = add("failed", "list permanently failed jobs, newest first", "zhero failed --since 12h --group")
     jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
-    jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
     grouping = failed.add_mutually_exclusive_group()
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
     grouping.add_argument("--attempts", action="store_true", help="count failed attempts instead, also retried ones")
@@ -212,6 +218,7 @@ def _add_job_queries(add: _AddCommand) -> None:
     _add_time_range(failed, None, "")
     for command in (jobs, failed):
         _add_task_filter(command, "list only jobs of this task")
+        _add_exact_filter(command, "list only jobs")
         command.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
@@ -249,7 +256,7 @@ def _add_history_queries(add: _AddCommand) -> None:
 def _add_job_actions(add: _AddCommand) -> None:
     example_id = "0123456789abcdef0123456789abcdef"
     help_text = "cancel a waiting or running job, or all waiting jobs that match a filter"
-    _add_cancel(add("cancel", help_text, "zhero cancel --all send_email --text customer=7"))
+    _add_cancel(add("cancel", help_text, "zhero cancel --all send_email -p customer=7"))
     wake = add("wake", "run a scheduled or retrying job now", f"zhero wake {example_id}")
     wake.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     _add_connection_options(wake)
@@ -270,6 +277,7 @@ def _add_job_actions(add: _AddCommand) -> None:
         target.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
         target.add_argument("--all", type=_parse_text, metavar="TASK", help=f"{name} all failed jobs of this task")
         target.add_argument("--held", action="store_true", help=f"{name} all held jobs")
+        _add_exact_filter(command, f"{name} the failed jobs")
         help_text = f"{name} the failed jobs whose arguments or error contain this text"
         command.add_argument("--text", type=_parse_text, help=help_text)
         command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
@@ -285,7 +293,7 @@ def _add_job_actions(add: _AddCommand) -> None:
 def _add_cancel(cancel: argparse.ArgumentParser) -> None:
     cancel.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
     cancel.add_argument("--all", type=_parse_text, metavar="TASK", help="cancel the waiting jobs of this task")
-    cancel.add_argument("--queue", type=_parse_text, metavar="NAME", help="cancel the waiting jobs in this queue")
+    _add_exact_filter(cancel, "cancel the waiting jobs")
     stages = [stage for stage in STATES_BY_STAGE if stage != "running"]
     cancel.add_argument("--stage", choices=stages, help="cancel the jobs in this stage")
     cancel.add_argument(
@@ -307,16 +315,14 @@ def _add_task_actions(add: _AddCommand) -> None:
         _add_connection_options(command)
 
     _add_plan(add("plan", "create, change or remove a named schedule", _PLAN_EXAMPLE))
-    help_text = "pause a task or a queue: its jobs are still accepted, but do not start"
+    help_text = "pause a task, a queue or the jobs with some tags: they are still accepted, but do not start"
     pause = add("pause", help_text, "zhero pause send_email -p customer=7 --for 1h")
     help_text = "how long to pause, such as 90s, 10m, 1h or 2d; default: until it is resumed"
     pause.add_argument("--for", dest="for_s", type=_parse_duration, metavar="DURATION", help=help_text)
-    resume = add("resume", "resume a paused task or queue", "zhero resume send_email -p customer=7")
+    resume = add("resume", "undo the pause that has the same filter", "zhero resume send_email -p customer=7")
     for command in (pause, resume):
-        paused = command.add_mutually_exclusive_group(required=True)
-        paused.add_argument("name", nargs="?", metavar="NAME", help="name of the task")
-        paused.add_argument("--queue", metavar="QUEUE", help="name of a queue, in place of a task")
-        _add_params(command, "select only jobs that were enqueued with this argument")
+        command.add_argument("name", nargs="?", metavar="NAME", help="name of the task")
+        _add_exact_filter(command, "select only jobs")
         _add_connection_options(command)
 
 
@@ -526,11 +532,10 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
 
 def _add_history(history: argparse.ArgumentParser) -> None:
     _add_task_filter(history, "list only jobs of this task")
-    _add_params(history, "list only jobs with this argument")
+    _add_exact_filter(history, "list only jobs")
     help_text = "list only jobs with this outcome, such as succeeded, failed or cancelled; can be repeated"
     history.add_argument("--status", action="append", help=help_text)
     history.add_argument("--text", default="", help="list only jobs whose id, task, arguments or error contain this")
-    history.add_argument("--queue", metavar="NAME", help="list only jobs of this queue")
     history.add_argument("--parent", metavar="ID", help="list only the jobs that this workflow or job has enqueued")
     _add_time_range(history, None, "")
 
@@ -539,6 +544,13 @@ def _add_task_filter(command: argparse.ArgumentParser, help_text: str) -> None:
     task = command.add_mutually_exclusive_group()
     task.add_argument("task_filter", nargs="?", metavar="TASK", help=help_text)
     task.add_argument("--name", metavar="TASK", help="another way to give TASK")
+
+
+def _add_exact_filter(command: argparse.ArgumentParser, subject: str) -> None:
+    """Add the options that `filter_of` reads."""
+    command.add_argument("--queue", type=_parse_text, metavar="NAME", help=f"{subject} in this named queue")
+    _add_tags(command, f"{subject} with this tag")
+    _add_params(command, f"{subject} with exactly this argument")
 
 
 def _add_time_range(command: argparse.ArgumentParser, since: timedelta | None, default_help: str) -> None:
@@ -558,6 +570,7 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
     )
     plan.add_argument("task", nargs="?", metavar="TASK", help="task to enqueue on this schedule")
     _add_params(plan, "an argument that every job of the schedule receives")
+    _add_tags(plan, "a tag of the schedule, which its jobs inherit")
     when = plan.add_mutually_exclusive_group()
     when.add_argument("--cron", metavar="FIELDS", help='cron expression, such as "0 9 * * mon-fri"')
     when.add_argument(

@@ -2,16 +2,19 @@
 
 import argparse
 from collections.abc import Iterator, Sequence
-from datetime import timedelta
 
+from ..channel import channel_of
 from ..client import Client
 from ..core.schema.queues import DEFAULT_QUEUE
+from ..core.schema.requests import ActionResult
 from ..diagnostics.durations import format_duration
+from ..queries.filters import warn_if_unknown_queue
 from ..tasks.selections import set_pause
 from ..tasks.shell_values import guess_values
 from ..views.local_times import format_time
 from ..views.models import ClusterView
 from ..views.pauses import PauseView
+from .filters import filter_of
 from .output import print_notice, report_if_failed, show_json, show_table, warn_unresponsive
 
 QUEUE_COLUMNS = ("QUEUE", "STATE", "WAITING", "RUNNING", "SLOTS", "LONGEST WAIT", "NODES")
@@ -42,24 +45,34 @@ def queue_rows(status: ClusterView) -> Iterator[Sequence[object]]:
 
 async def pause(client: Client, args: argparse.Namespace) -> bool:
     for_ms = 0 if args.for_s is None else max(1, round(args.for_s * 1000))
-    if args.queue is not None:
-        silent = await client.pause(queue=args.queue, until=timedelta(milliseconds=for_ms) if for_ms else None)
-    else:
-        texts = dict(args.params)
-        silent = (await set_pause(client, args.name, guess_values(texts), texts, for_ms=for_ms)).unreachable
+    if args.queue is not None:  # before the pause, which makes the queue known
+        await warn_if_unknown_queue(channel_of(client), args.queue)
+    silent = (await _set_pause(client, args, for_ms=for_ms)).unreachable
     if silent:
         print_notice(f"no reply from {', '.join(silent)}: these members may still start jobs that are paused")
     return True
 
 
 async def resume(client: Client, args: argparse.Namespace) -> bool:
-    if args.queue is not None:
-        is_resumed, problem = await client.resume(queue=args.queue), f"queue {args.queue} is not paused"
+    is_resumed = (await _set_pause(client, args, is_resume=True)).done
+    if args.tags or (args.name is None) == (args.queue is None) or (args.queue is not None and args.params):
+        problem = "no pause has exactly this filter"
+    elif args.queue is not None:
+        problem = f"queue {args.queue} is not paused"
     else:
-        texts = dict(args.params)
-        is_resumed = (await set_pause(client, args.name, guess_values(texts), texts, is_resume=True)).done
         problem = f"task {args.name} is not paused with these arguments"
+    if not is_resumed and args.queue is not None:
+        await warn_if_unknown_queue(channel_of(client), args.queue)
     return report_if_failed(is_resumed, f"nothing was resumed, because {problem}. `zhero status` lists the pauses")
+
+
+async def _set_pause(
+    client: Client, args: argparse.Namespace, *, for_ms: int = 0, is_resume: bool = False
+) -> ActionResult:
+    given, texts = filter_of(args, args.name), dict(args.params)
+    if args.name is not None:  # The node parses the texts by the task's annotations.
+        given = given._replace(params=guess_values(texts))
+    return await set_pause(client, given, texts, for_ms=for_ms, is_resume=is_resume)
 
 
 def format_pause(pause: PauseView) -> str:

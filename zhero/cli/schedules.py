@@ -86,6 +86,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
         frequency=timedelta(milliseconds=round((args.every_s or 0) * 1000)),
         until=args.until,
         times=args.times,
+        tags=dict(args.tags),
     )
     print_notice(f"next run of {schedule.name}: {_format_next_job(schedule)}")
     return True

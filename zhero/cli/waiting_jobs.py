@@ -14,7 +14,9 @@ from ..core.schema.requests import CancelJob
 from ..errors import ConfigError, ZheroError
 from ..queries import waiting
 from ..queries.jobs import change_job, periodic_task_of, suspension_of
+from ..tasks.selections import select
 from ..views.local_times import format_time
+from .filters import filter_of
 from .job_text import format_reason
 from .output import pluralize, print_notice, report_if_failed, warn_unresponsive
 
@@ -49,7 +51,8 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
         return report_if_failed(result.done, f"job {args.id} was not cancelled: it has already finished")
     notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
     try:
-        selection = await waiting.select(channel_of(client), args.all, args.queue, args.stage, args.text, args.until)
+        selector = await select(client, filter_of(args, args.all))
+        selection = await waiting.select(channel_of(client), selector, args.stage, args.text, args.until)
     except ValueError as error:  # an invalid queue name
         raise ConfigError(str(error)) from None
     finally:

@@ -119,7 +119,7 @@ class Components:
         self.codec = codec
         self.effects = EffectBuffer(limits.warm_up_count)
         self.probes = RuntimeProbes()
-        self.members = MemberList(me, codec.matches, pools)
+        self.members = MemberList(me, codec, pools)
         self._create_membership(rng, now_ms)
         self._create_replication()
         self._create_dispatch()
@@ -283,9 +283,7 @@ class Components:
         self.overrides = OverrideUpkeep(
             self.members, self.membership.override_sync, self.shards, self.effects, self.codec
         )
-        new_explainer = self._new_explainer = partial(
-            WaitExplainer, self.members, self.shards, self.readiness, self.codec
-        )
+        new_explainer = self._new_explainer = partial(WaitExplainer, self.members, self.shards, self.readiness)
         self.lookup = JobLookup(
             self.members,
             self.shards,

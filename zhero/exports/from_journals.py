@@ -18,6 +18,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from ..codec.dynamic_schedules import decode_request
+from ..codec.for_engine import CODEC
 from ..codec.restores import decode_part
 from ..codec.search import ParamsSearch
 from ..codec.values import decode
@@ -29,6 +30,7 @@ from ..core.jobs.shard import Shard
 from ..core.jobs.snapshot import export_all, export_jobs, export_lineage, export_schedules
 from ..core.journal.intake import unread_records
 from ..core.limits import NUMBER_MAX, Limits
+from ..core.matcher import Matcher
 from ..core.membership.overrides import Overrides
 from ..core.membership.pauses import Pauses
 from ..core.recovery import imported_sources, rebuild_shard
@@ -41,6 +43,7 @@ from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
 from ..core.schema.overrides import LimitOverride
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
+from ..core.schema.selectors import Selector
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState, Pause
 from ..diagnostics.logger import LOG
@@ -233,9 +236,9 @@ def _gaps(journals: list[StoredJournal], copies: list[_Copy]) -> Iterator[str]:
         yield f"the journals have no copy of the delayed queue, which has all delayed jobs and schedules: {advice}"
 
 
-def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int | None, *, dead: bool) -> JobViews:
+def list_jobs(cluster: StoppedCluster, selector: Selector, text: str, limit: int | None, *, dead: bool) -> JobViews:
     """List the unfinished jobs or the failed jobs, like `Hub.all_jobs` and `Hub.failed_jobs`."""
-    infos: list[JobInfo] = []
+    task, matcher, infos = selector.task, Matcher(selector, CODEC), list[JobInfo]()
     sensitive: dict[str, set[str]] = {}  # Without the task's code, only its other jobs show a mark that came later.
     for shard in cluster.shards:
         hidden = shard.hidden_rows()
@@ -244,8 +247,8 @@ def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int |
             assert info is not None
             sensitive.setdefault(info.task, set()).update(info.sensitive)
             is_listed = info.state not in (JobState.BROADCAST, JobState.COMPLETED) and job not in hidden
-            if is_listed and (info.state is JobState.DEAD) == dead and task in (None, info.task):
-                infos.append(info)
+            if is_listed and (info.state is JobState.DEAD) == dead and task in ("", info.task):
+                infos += [info] if matcher.matches_tags(info.carried) else []
     if task and task not in sensitive:
         LOG.warning(
             "! nothing matches task=%r: no journal has a job of this task%s", task, did_you_mean(task, sensitive)
@@ -254,7 +257,8 @@ def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int |
     infos = [
         new
         for old, new in zip(infos, marked, strict=True)
-        if not text or search.matches(new, is_error_redacted=new.sensitive == old.sensitive)
+        if matcher.matches_params(new.params, new.sensitive)
+        and (not text or search.matches(new, is_error_redacted=new.sensitive == old.sensitive))
     ]
     infos.sort(key=attrgetter("sort_key"))
     views = JobViews((), [], len(infos), "more" if limit is not None and len(infos) > limit else None)

@@ -16,7 +16,7 @@ from ..core.schema.values import JobInfo, Status
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..history import queries as history_queries
-from ..history.arguments import parse_search
+from ..history.records import Search
 from ..views.models import JobView, to_job_view, to_json_value
 from .bulk import CONCURRENT_COUNT
 
@@ -93,12 +93,9 @@ def _pattern(error: str) -> str:
     return (kind + separator + _PART.sub(lambda found: found[1] or "*", message)).rstrip()
 
 
-async def group_attempts(
-    channel: Channel, task: str | None, text: str, period: tuple[object, object] = (None, None)
-) -> FailureGroups:
-    """Group the newest failed attempts in the history by task and error. `period` is `(since, until)`."""
-    query = parse_search(task, None, None, text, None, None, period, (1, None), channel.time_of_day_ms() / 1000)
-    query = replace(history_queries.attempts_search(query, ATTEMPTS_MAX_COUNT), first=query.first)
+async def group_attempts(channel: Channel, jobs: Search) -> FailureGroups:
+    """Group the newest failed attempts of the jobs that a search of the history selects, by task and error."""
+    query = replace(history_queries.attempts_search(jobs, ATTEMPTS_MAX_COUNT), first=jobs.first)
     page = await history_queries.search(channel.ask, query, None)
     failed = [attempt for attempt in page if attempt.status in _FAILED_STATUSES]
     return await group_failures(failed, page.silent, page.kept_since if page.more is None else page[-1].ended_at)

@@ -10,6 +10,7 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
+from ..core.schema.selectors import Selector
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
@@ -43,13 +44,12 @@ async def queue_length(channel: Channel, queue: str) -> QueueLength:
     return QueueLength(counts[queue], counted.unreachable)
 
 
-async def listing_call(channel: Channel, task: str | None, queue: str | None, stage: object, text: str) -> ListJobs:
+async def listing_call(channel: Channel, selector: Selector, stage: object, text: str) -> ListJobs:
     """Return the call that lists the unfinished jobs with these filters, as `Hub.all_jobs` describes them."""
     check_text(text)
-    call = ListJobs(task, text=text, stage=parse_stage(stage))
-    if queue is not None:
-        await queue_length(channel, queue)  # This raises if the name seems to be a mistake.
-        call.queue_name = queue
+    call = ListJobs.of(selector, text=text, stage=parse_stage(stage))
+    if selector.queue:
+        await queue_length(channel, selector.queue)  # This raises if the name seems to be a mistake.
     return call
 
 

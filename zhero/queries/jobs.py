@@ -28,6 +28,7 @@ from ..core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
+from ..core.schema.selectors import Selector
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.values import JobInfo, JobState, SortKey, Status
 from ..diagnostics.logger import LOG
@@ -373,7 +374,7 @@ async def _build_views(channel: Channel, infos: list[JobInfo], views: dict[str, 
 async def change_failed(
     channel: Channel,
     change: Callable[[JobId], Call],
-    name: str | None,
+    selector: Selector,
     text: str | None,
     error: str | None,
     until: datetime | timedelta | str | None,
@@ -384,8 +385,8 @@ async def change_failed(
 
     The warnings about a retry, such as the reasons for leaving jobs out, are logged and appended to `notes`.
     """
-    refuse_empty_filters("failed", name=name, text=text, error=error)
-    call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
+    refuse_empty_filters("failed", text=text, error=error)
+    call = replace(ListJobs.of(selector, dead=True, text="" if text is None else text), is_brief=True)
     check_text(call.text)
     _check_error(error)
     until_ms = cut_off_ms(channel, until)

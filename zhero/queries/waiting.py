@@ -14,6 +14,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import is_waiting_job
 from ..core.schema.ids import JobId, format_job_id
 from ..core.schema.requests import ActionResult, CancelJob, JobList
+from ..core.schema.selectors import Selector
 from ..core.schema.stored_as_jobs import is_bookkeeping
 from ..core.schema.versions import NO_VERSION, Version
 from ..errors import NotReached, ParamsInvalid
@@ -62,23 +63,23 @@ def from_tokens(tokens: Iterable[str]) -> Selection:
 
 async def select(
     channel: Channel,
-    task: str | None,
-    queue: str | None,
+    selector: Selector,
     stage: str | None,
     text: str | None,
     until: datetime | timedelta | str | None = None,
     max_count: int | None = None,
 ) -> Selection:
     """Return the waiting jobs that match. `Hub.cancel_waiting` describes the arguments."""
-    refuse_empty_filters("waiting", name=task, queue=queue, text=text)
+    refuse_empty_filters("waiting", text=text)
+    task = selector.task
     if stage == "running":
         raise ParamsInvalid("running jobs cannot be cancelled by filter: cancel each of them by its id")
-    if task is not None and is_bookkeeping(task):
+    if is_bookkeeping(task):
         raise ParamsInvalid(f"the jobs of {task} cannot be cancelled by filter: cancel each of them by its id")
     if max_count is not None and (type(max_count) is not int or max_count < 0):
         raise ParamsInvalid(f"max_count={max_count!r}: expected an integer of at least 0")
     until_ms = cut_off_ms(channel, until)
-    call = await listing_call(channel, task, queue, stage, "" if text is None else text)
+    call = await listing_call(channel, selector, stage, "" if text is None else text)
     listed = await channel.request(replace(call, is_brief=True), JobList)
     jobs: list[JobId] = []
     versions: dict[JobId, Version] = {}
@@ -100,7 +101,7 @@ async def select(
             await asyncio.sleep(0)
     jobs.reverse()  # Shards list their oldest jobs first, and those would start first.
     refuse_more_jobs("waiting", len(jobs), max_count)
-    if task is not None and not jobs and not step_count:
+    if task and not jobs and not step_count:
         await warn_if_unknown(channel, task)
     return Selection(jobs, versions, listed.unreachable, to_datetime(last_at_ms), step_count)
 

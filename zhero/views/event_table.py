@@ -241,7 +241,7 @@ def _paused(event: engine.TaskPaused) -> str:
 
 
 def _pause_fields(event: engine.TaskPaused) -> str:
-    where_field = f" where={where!r}" if (where := format_where(event.where)) else ""
+    where_field = f" where={where!r}" if (where := format_where(event.task, event.where)) else ""
     if event.limit:
         return f"limit={event.limit!r} task={event.task}{where_field}"
     return f"{_paused(event)}={event.task.removeprefix(QUEUE_PAUSE_PREFIX)}{where_field}"
@@ -306,7 +306,7 @@ _DERIVED: dict[str, Callable[[Any], object]] = {
     "is_reset": lambda event: event.override.is_reset,
     "override_target": _override_target,
     "override_values": _override_values,
-    "filter": lambda event: format_where(event.where),
+    "filter": lambda event: format_where(event.task, event.where),
     "functions_advice": _functions_advice,
     "member": _member,
     # The line also has the member's id, because names need not be unique.

@@ -50,6 +50,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "retry": ("retry", "attempt {attempt} has failed, and the retry is not due yet"),
     "paused": ("paused", "the task {task} is paused"),
     "queue_paused": ("paused", "the queue {queue} is paused"),
+    "filter_paused": ("paused", "it matches the filter of a pause: see `zhero status`"),
     "concurrency": ("limit", "{limit} is reached: {running} at once{keys}"),
     "rate": ("limit", "{limit} is reached: {rate}{keys}"),
     "limit_paused": ("limit", "a job has paused {limit} with TooMany"),

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, cast
 from ..channel import channel_of
 from ..core.schema.ids import JobId
 from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
+from ..core.schema.selectors import ANY_TASK
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..errors import ParamsInvalid, ZheroError
@@ -20,10 +21,13 @@ from ..queries.jobs import change_failed
 from ..queries.retries import why_not_retried
 from ..steps.messages import send_text
 from ..tasks.enqueue import prepare_texts, submit
+from ..tasks.selections import Filter, select
 from ..tasks.template import template_for
 from ..views.job_notes import describe_delivery
 from ..views.log import sanitize_untrusted
+from ..views.pauses import PauseView
 from ..views.redaction import HIDDEN
+from .filters import FILTER_FIELDS, filter_of_action
 from .limit_overrides import key_field
 from .messages import parse_timestamp
 
@@ -37,7 +41,7 @@ CANCEL_TIMEOUT_S = 5.0
 After this time, the dashboard reports the job as cancelled even if the job has not stopped yet.
 """
 
-_UNLOGGED_FIELDS = ("params", "value", "key", "key_id")  # Arguments, messages and keys may be sensitive.
+_UNLOGGED_FIELDS = ("params", "value", "key", "key_id", "rule")  # Arguments, messages and keys may be sensitive.
 
 Payload = dict[str, Any]
 Action = Callable[[Hub, Payload], Awaitable[Any]]
@@ -73,7 +77,7 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
-_FILTERS = ("task", "text", "error")
+_FILTERS = ("text", "error")
 
 
 async def _apply_to_failed(
@@ -87,14 +91,14 @@ async def _apply_to_failed(
     # The page sends `until` without `all`.
     if payload.get("all") is not True and ("until" not in payload or "ids" in payload):
         return await _apply_to_ids(payload, by_id)
-    fields = (*_FILTERS, "until")
-    for field in payload.keys() - {"all", "max_count", *fields}:  # A mistyped filter would select every failed job.
-        raise ParamsInvalid(f"unknown field {field!r}{did_you_mean(field.lower(), fields)}")
-    task, text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)
+    fields = (*FILTER_FIELDS, *_FILTERS, "until")
+    _refuse_unknown(payload, (*fields, "all", "max_count"))
+    text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)
     until = parse_timestamp("until", _string_field(payload, "until")) if "until" in payload else None
     if type(payload.get("max_count", 0)) is not int:
         raise ParamsInvalid("max_count: expected an integer")
-    return await change_failed(channel_of(hub), change, task, text, error, until, payload.get("max_count"), notes)
+    selector = await select(hub, filter_of_action(payload).refuse_empty("failed"))
+    return await change_failed(channel_of(hub), change, selector, text, error, until, payload.get("max_count"), notes)
 
 
 async def _retry(hub: Hub, payload: Payload) -> int | _Noted:
@@ -156,7 +160,7 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
     if not isinstance(texts, dict) or not all(isinstance(value, str) for value in cast("Payload", texts).values()):
         raise ParamsInvalid("`params` must be a JSON object whose values are strings")
     # Without `extra`, the call for a periodic task would start its schedule, and not a run.
-    template = template_for(name, hub).with_options({"extra": True})
+    template = template_for(name, hub).with_options({"extra": True, "tags": payload.get("tags")})
     (job,) = await submit(hub, prepare_texts(hub, template, {}, cast("dict[str, str]", texts)))
     return job.id
 
@@ -176,9 +180,15 @@ async def _send(hub: Hub, payload: Payload) -> bool | _Noted:
 
 
 async def _pause(hub: Hub, payload: Payload) -> list[str]:
-    """Pause a task or a queue, and return the names of members that did not reply."""
-    task, queue = (_string_field(payload, name, optional=True) or None for name in ("task", "queue"))
-    return await hub.pause(task, queue=queue, until=_minutes_field(payload))
+    """Pause the jobs that match a filter, and return the names of members that did not reply."""
+    _refuse_unknown(payload, (*FILTER_FIELDS, "minutes"))
+    return await hub.pause(**filter_of_action(payload).keywords, until=_minutes_field(payload))
+
+
+def _refuse_unknown(payload: Payload, fields: tuple[str, ...]) -> None:
+    """Refuse unknown fields, because with a mistyped filter the action would apply to more jobs."""
+    for field in payload.keys() - fields:
+        raise ParamsInvalid(f"unknown field {field!r}{did_you_mean(field.lower(), fields)}")
 
 
 def _minutes_field(payload: Payload) -> timedelta | None:
@@ -192,15 +202,24 @@ def _minutes_field(payload: Payload) -> timedelta | None:
 
 
 async def _resume(hub: Hub, payload: Payload) -> bool:
-    """Resume a queue, or a task by removing all its pause rules. Return whether it was paused."""
-    if queue := _string_field(payload, "queue", optional=True):
-        return await hub.resume(_string_field(payload, "task", optional=True) or None, queue=queue)
+    """Undo the pause with a filter or with the text `rule`, or those of a task. Return whether there was one."""
+    _refuse_unknown(payload, ("rule",) if "rule" in payload else FILTER_FIELDS)
+    if "rule" in payload:  # JSON does not have the types of the rule's arguments.
+        rules = [pause for pause in (await hub.status()).pauses if pause.is_scoped and str(pause) == payload["rule"]]
+        return any([await _resume_rule(hub, pause) for pause in rules])
+    if (given := filter_of_action(payload)) != Filter(given.task):
+        return await hub.resume(**given.keywords)
     name = _string_field(payload, "task")
-    pauses = [pause for pause in (await hub.status()).pauses if pause.name == name]
+    pauses = [pause for pause in (await hub.status()).pauses if pause.name == name and not pause.is_scoped]
     # A sensitive key is not known here, so its pause is lifted together with those of all other keys.
     filters = [{} if pause.limit and HIDDEN in pause.where.values() else pause.where for pause in pauses]
     resumed = [await hub.resume(name, where) for where in filters]
     return any(resumed)
+
+
+async def _resume_rule(hub: Hub, pause: PauseView) -> bool:
+    task, where = None if pause.name == ANY_TASK else pause.name, {} if HIDDEN in pause.where.values() else pause.where
+    return await hub.resume(task, where, queue=pause.queue, tags=pause.tags or None)
 
 
 async def _set_limit(hub: Hub, payload: Payload) -> list[str]:
@@ -227,10 +246,8 @@ async def _run_plan(hub: Hub, payload: Payload) -> str:
     return (await hub.run_plan(_string_field(payload, "name"), enqueue_on_commit=False)).id
 
 
-def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str:
+def _string_field(payload: Payload, name: str) -> str:
     value = payload.get(name)
-    if value is None and optional:
-        return ""
     if not isinstance(value, str) or not value:
         raise ParamsInvalid(f"{name}: expected a non-empty string")
     return value

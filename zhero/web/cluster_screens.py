@@ -35,7 +35,8 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "missing": status.missing,
         "mixed": status.mixed,
         "silent": status.silent,
-        "pauses": [str(item) for item in status.pauses if item.queue is None],
+        "pauses": [str(item) for item in status.pauses if item.queue is None and not item.is_scoped],
+        "scoped_pauses": [str(item) for item in status.pauses if item.is_scoped],
         "paused_queues": [name for name, queue in status.named_queues.items() if queue.is_paused],
         "unserved_queues": [name for name, queue in status.named_queues.items() if queue.is_unserved],
         "outboxes": [to_json_value(outbox) for outbox in status.outboxes],
@@ -54,6 +55,12 @@ async def counts(hub: Hub, query: Query) -> dict[str, Any]:
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
     status = await hub.status()
     return {"members": _members(status), "silent": status.silent}
+
+
+async def pauses(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the pauses that neither the Tasks screen nor the Queues screen shows, such as those by tags."""
+    rules = [item for item in (await hub.status()).pauses if item.is_scoped]
+    return {"pauses": [{"rule": str(item), "until": to_json_value(item.until)} for item in rules]}
 
 
 async def queues(hub: Hub, query: Query) -> dict[str, Any]:

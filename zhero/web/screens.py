@@ -22,6 +22,8 @@ from ..queries.retries import retry_obstacle
 from ..queries.stage_counts import count_jobs
 from ..streams.snapshot import current_parts
 from ..streams.texts import to_text
+from ..tasks.selections import select
+from ..tasks.tags import parse_tags
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import (
     NOT_IN_HISTORY,
@@ -32,6 +34,7 @@ from ..views.job_notes import (
 )
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, limit_overrides, task_screens
+from .filters import filter_of_query
 from .messages import Query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
 
@@ -54,8 +57,7 @@ async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of unfinished jobs, in the order in which they are due."""
     try:
         page = await hub.all_jobs(
-            query.get("task") or None,
-            queue=query.get("queue") or None,
+            **filter_of_query(query).keywords,
             stage=cast("Stage | None", query.get("stage") or None),  # `all_jobs` checks the value.
             text=query.get("text", ""),
             limit=PAGE_MAX_COUNT,
@@ -68,9 +70,9 @@ async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
 
 async def stage_counts(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the number of matching jobs on each tab of the Waiting screen."""
-    channel, task, queue = channel_of(hub), query.get("task") or None, query.get("queue") or None
+    channel, selector = channel_of(hub), await select(hub, filter_of_query(query))
     try:
-        call = await listing_call(channel, task, queue, None, query.get("text", ""))
+        call = await listing_call(channel, selector, None, query.get("text", ""))
     except ValueError as error:  # an invalid queue name
         raise ParamsInvalid(str(error)) from None
     stages = [stage for stage in STATES_BY_STAGE if stage != "running"]
@@ -80,9 +82,10 @@ async def stage_counts(hub: Hub, query: Query) -> dict[str, Any]:
 
 async def waiting_ids(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the jobs that "Cancel all" would cancel. The page sends their ids back in parts."""
-    task, queue, stage, text = (query.get(name) or None for name in ("task", "queue", "stage", "text"))
+    stage, text = (query.get(name) or None for name in ("stage", "text"))
+    selector = await select(hub, filter_of_query(query).refuse_empty("waiting"))
     try:
-        selection = await waiting.select(channel_of(hub), task, queue, stage, text)
+        selection = await waiting.select(channel_of(hub), selector, stage, text)
     except ValueError as error:  # an invalid queue name
         raise ParamsInvalid(str(error)) from None
     ids: list[str] = []
@@ -96,7 +99,7 @@ async def waiting_ids(hub: Hub, query: Query) -> dict[str, Any]:
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of failed jobs, newest first."""
     page = await hub.failed_jobs(
-        query.get("task") or None,
+        **filter_of_query(query).keywords,
         text=query.get("text", ""),
         error=query.get("error") or None,
         limit=PAGE_MAX_COUNT,
@@ -108,7 +111,7 @@ async def failed(hub: Hub, query: Query) -> dict[str, Any]:
 async def failure_groups(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the largest groups of failed jobs, or of failed attempts, that have the same task and error."""
     attempts = query.get("attempts") == "yes"
-    found = await hub.failure_groups(query.get("task") or None, text=query.get("text", ""), attempts=attempts)
+    found = await hub.failure_groups(**filter_of_query(query).keywords, text=query.get("text", ""), attempts=attempts)
     groups = [group for group in found if query.get("error", "") in ("", group.error)]
     return {
         # The task, the error and the example appear in later requests, so they are not truncated.
@@ -130,10 +133,9 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
     if outcome and outcome not in STATUSES_BY_OUTCOME:
         raise ParamsInvalid(f"outcome: expected one of {', '.join(STATUSES_BY_OUTCOME)}")
     page = await hub.history(
-        query.get("task") or None,
+        **filter_of_query(query).keywords,
         status=STATUSES_BY_OUTCOME[outcome] if outcome else None,
         text=query.get("text", ""),
-        queue=query.get("queue") or None,
         parent=query.get("parent") or None,
         schedule=query.get("schedule") or None,
         since=parse_timestamp("since", query.get("since")),
@@ -153,12 +155,13 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
 
 async def history_counts(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the number of matching jobs on each tab of the History screen, or no numbers if they are not known."""
-    if query.get("text") or query.get("parent"):  # A count would have to read every job.
+    if query.get("text") or query.get("parent") or query.get("params"):  # A count would have to read every job.
         return {"outcomes": {}}
     channel = channel_of(hub)
     task, queue, schedule = (query.get(name) or None for name in ("task", "queue", "schedule"))
     period = parse_timestamp("since", query.get("since")), parse_timestamp("until", query.get("until"))
     call = parse_search(task, None, None, "", queue, schedule, period, (1, None), channel.time_of_day_ms() / 1000)
+    call = replace(call, tags=parse_tags(filter_of_query(query).tags or {}))
     if (counts := await count_by_status(channel.ask, call)) is None:
         return {"outcomes": {}}
     outcomes = {outcome: sum(counts[name] for name in names) for outcome, names in STATUSES_BY_OUTCOME.items()}
@@ -293,6 +296,7 @@ SCREENS: dict[str, Screen] = {
     "counts": cluster_screens.counts,
     "members": cluster_screens.members,
     "queues": cluster_screens.queues,
+    "pauses": cluster_screens.pauses,
     "overrides": limit_overrides.overrides,
     "schedules": cluster_screens.schedules,
 }

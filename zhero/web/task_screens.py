@@ -41,7 +41,7 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     histograms = _merged_histograms(stats)
     pauses: dict[str, list[dict[str, Any]]] = {}
     for item in status.pauses:
-        if item.queue is None:
+        if item.queue is None and not item.is_scoped:
             pauses.setdefault(item.name, []).append(truncate(item, ROW_MAX_LENGTH))
     names = sorted({*member_counts, *stats.tasks, *pauses})
     running, retrying = [await count_by_task(channel_of(hub), stage, names) for stage in ("running", "retrying")]
@@ -101,7 +101,9 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         "minutes": await fetch_minutes(hub, query, name),
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
         "mean_ms": _mean_ms(histogram),
-        "pauses": [truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],
+        "pauses": [
+            truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name and not item.is_scoped
+        ],
         "override": next((to_json_value(limit.override) for limit in status.limits if limit.name == f"{name}()"), None),
         "silent": status.silent,
     }

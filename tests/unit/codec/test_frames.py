@@ -366,7 +366,7 @@ CALLS: list[Call] = [
     TendChildren(ChildAction.RETRY, [(JOB, JobId(9))]),
     StopTask("tick"),
     StartTask("tick"),
-    ListJobs("send_email", True, 100, queue="global", text="ann", children=(JOB,)),
+    ListJobs("send_email", True, 100, queue="global", text="ann", children=(JOB,), tags=(("tenant", "acme"),)),
     FindJob(JOB, stack=True),
     CountJobs(),
     GetStats(True, "send_email"),
@@ -381,7 +381,7 @@ CALLS: list[Call] = [
     SetLimit("customers", b"\x07", 20, 10, 1_000, 5, 60_000, False),
     ListOverrides("customers", 100, 50, b"\x07"),
     AskHistory(b"request", MEMBER.incarnation),
-    PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
+    PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}, queue="mail", tags=(("tenant", "acme"),)),
 ]
 LOSS = ShardLoss(ShardId("delayed", PEER, 2), PEER, "web-2", 12, 1_800_000_000_000, awaits_journal=True)
 PAUSE = Pause("send_email", b"\x81\xa1n\x07", 1_800_000_000_000, 1_800_000_060_000, True)

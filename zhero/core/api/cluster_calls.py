@@ -11,6 +11,8 @@ from ..journal.writer import JournalWriter
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
+from ..rules.releases import Feature
+from ..rules.tags import check_tags, needs_tags
 from ..rules.validation import is_valid_pause
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ReadExport
@@ -36,6 +38,7 @@ from ..schema.requests import (
     Refused,
     estimate_answer_bytes,
 )
+from ..schema.selectors import rule_key, selector_of
 from ..schema.values import Pause
 from .absence import Absence
 from .exports import Exports
@@ -47,6 +50,14 @@ from .replies import Replies
 from .routing import Routing
 from .tasks import TaskTables
 from .transfers import Transfers
+
+
+def _check_target(call: PauseJobs) -> Refused | None:
+    if call.queue and not is_queue_name(call.queue):
+        return Refused(Refusal.PARAMS_INVALID, f"{call.queue[:100]!r} is not a valid name for a queue")
+    if not (call.task or call.queue or call.selector.is_scoped):
+        return Refused(Refusal.PARAMS_INVALID, "a pause needs a task, a queue, tags or arguments")
+    return None
 
 
 class ClusterCalls:
@@ -105,7 +116,9 @@ class ClusterCalls:
     def query(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Send a query, such as a job count, to all members, and reply to the caller with their merged answers."""
         if isinstance(call, ListJobs):
-            if not (self.gather.is_listing(caller) or self.pages.is_sending_to(caller)):
+            if (refused := self._check_filter(call)) is not None:
+                self._replies.send(caller, refused)
+            elif not (self.gather.is_listing(caller) or self.pages.is_sending_to(caller)):
                 self._list(caller, call, now_ms)
             return
         own = self._own_answers[type(call)](call, now_ms)
@@ -117,6 +130,15 @@ class ClusterCalls:
             self._send_complete(now_ms)
         else:
             self._replies.send(caller, own)
+
+    def _check_filter(self, call: ListJobs | PauseJobs) -> Refused | None:
+        """Refuse invalid tags, and a filter of which a member would ignore a part, and so select other jobs."""
+        if problem := check_tags(call.tags):
+            return Refused(Refusal.PARAMS_INVALID, f"tags: {problem}")
+        is_resume = isinstance(call, PauseJobs) and call.is_lifted
+        if needs_tags(call) and not is_resume and (problem := self._member_list.lacking(Feature.TAGS)):
+            return Refused(Refusal.NOT_UPGRADED, problem)
+        return None
 
     @property
     def _is_whole_cluster(self) -> bool:
@@ -144,20 +166,24 @@ class ClusterCalls:
         self.pages.send(self._lookup.list_pages(call), add_page, now_ms)
 
     def pause(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
-        """Pause or resume the jobs of a task on all members.
+        """Pause or resume the selected jobs on all members.
 
         The caller gets its answer after the other members have received the change.
         """
         if self.is_confirming(caller):  # The client has resent a call that is in progress.
             return
-        update = self._member_list.pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
+        if (refused := self._check_filter(call) or _check_target(call)) is not None:
+            self._replies.send(caller, refused)
+            return
+        task, where = rule_key(call.selector)
+        update = self._member_list.pauses.make_update(task, where, call.for_ms, now_ms, lifted=call.is_lifted)
         update = replace(update, defaults=call.defaults)
         others = self._lift_other_rules(call, now_ms)
         if (refused := self._check_pause(call, update)) is not None:
             self._replies.send(caller, refused)
         elif not call.is_lifted or others or self._has_rule_like(update):
             self._spread_pauses(caller, [update, *others], now_ms)
-        elif self._may_have_paused_limits(call.task):
+        elif not call.selector.is_scoped and self._may_have_paused_limits(call.task):
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._replies.send(caller, ActionResult(False))  # There is nothing to resume.
@@ -165,18 +191,25 @@ class ClusterCalls:
     def _lift_other_rules(self, call: PauseJobs, now_ms: int) -> list[Pause]:
         """Return the updates with which a call also resumes the rules whose filters are not the same bytes."""
         pauses = self._member_list.pauses
-        rules = [rule for rule in pauses.active if call.is_lifted and rule.task == call.task]
-        if call.where == NO_PARAMS:  # Users cannot see the filter of a redacted rule, so they cannot name it.
-            rules = [rule for rule in rules if redact_filter(rule, self._shards.policies) != rule]
-        else:
-            rules = [rule for rule in rules if rule.where != call.where and pauses.are_equal(rule.where, call.where)]
+        rules: list[Pause] = []
+        for rule in pauses.active if call.is_lifted else ():
+            paused = selector_of(rule)
+            if (paused.task, paused.queue, paused.tags) != (call.task, call.queue, call.tags):
+                continue
+            if call.where == NO_PARAMS:  # Users cannot see the filter of a redacted rule, so they cannot name it.
+                rules += [rule] if redact_filter(rule, self._shards.policies) != rule else []
+            elif paused.where != call.where and pauses.are_equal(paused.where, call.where):
+                rules.append(rule)
         return [pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True) for rule in rules]
 
     def _check_pause(self, call: PauseJobs, update: Pause) -> Refused | None:
-        if not self._can_be_paused(call.task):
+        if call.task and not self._can_be_paused(call.task):
             return Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH])
         if not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
-            text = "cannot pause the jobs: the filter on job arguments is too large, or the duration is out of range"
+            text = "cannot pause the jobs: the filter is too large, or the duration is out of range"
+            return Refused(Refusal.PARAMS_INVALID, text)
+        if not (call.task or call.is_lifted) and redact_filter(update, self._shards.policies) != update:
+            text = "an argument of the filter is sensitive in some task, but operators can see pauses: name the task"
             return Refused(Refusal.PARAMS_INVALID, text)
         if self._member_list.pauses.lacks_capacity_for(update):
             text = f"the cluster already has the maximum of {PAUSES_MAX_COUNT} pause rules; resume some tasks first"

@@ -22,6 +22,7 @@ from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.tags import labels_of
 from ..schema.values import Failure, JobInfo, JobState, Outcome, SortKey
 from ..schema.waits import Wait
+from .header_filter import HeaderFilter
 from .selection import Selection
 
 SCAN_COUNT = 2_000
@@ -223,10 +224,24 @@ def _describe(selection: Selection, shard: Shard, job: JobId, explain: ExplainWa
     return info
 
 
+def _candidates(
+    selection: Selection, shard: Shard, headers: HeaderFilter
+) -> Generator[tuple[JobList, bool], None, list[JobId]]:
+    """Return the ids to pass to `_narrow`. Yield an empty page whenever the loop must run."""
+    call, jobs = selection.call, selection.candidates(shard)
+    # A page with a limit applies the task alone in `_sort_keys`, which spares it a second pass over a large queue.
+    if not (call.tags or call.queue_name or (call.task is not None and (call.where != NO_PARAMS or not call.limit))):
+        return jobs
+    found: list[JobId] = []
+    for _ in headers.narrow(jobs, found):
+        yield JobList([], 0), True
+    return found
+
+
 def _narrow(
     selection: Selection, shard: Shard, jobs: Sequence[JobId]
 ) -> Generator[tuple[JobList, bool], None, list[JobId]]:
-    """Return the `jobs` that pass all filters but the task. Yield an empty page whenever the loop must run."""
+    """Return the `jobs` that pass the remaining filters. Yield an empty page whenever the loop must run."""
     found: list[JobId] = []
     for _ in selection.narrow(shard, jobs, found):
         yield JobList([], 0), True
@@ -237,18 +252,15 @@ def _list_all(
     selection: Selection, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int, explain: ExplainWait
 ) -> Pages:
     """Yield pages with all selected jobs, in no particular order."""
-    call, page = selection.call, upcoming
-    total, size, scanned_count = len(page), 0, 0
+    page, total, size, scanned_count = upcoming, len(upcoming), 0, 0
     for shard in shards:
-        jobs = selection.candidates(shard)
+        jobs = yield from _candidates(selection, shard, selection.header_filter(shard))
         for begin in range(0, len(jobs), SCAN_COUNT):
             batch = jobs[begin : begin + SCAN_COUNT]
             if scanned_count and scanned_count + len(batch) > SCAN_COUNT:
                 yield JobList(page, 0), True
                 page, size, scanned_count = [], 0, 0
             scanned_count += len(batch)
-            if call.task is not None:  # Filtering first takes a tenth of the time if most jobs belong to other tasks.
-                batch = [job for _, job in _sort_keys(shard, batch, call.task)[1]]
             for job in (yield from _narrow(selection, shard, batch)):
                 info = _describe(selection, shard, job, explain)
                 if info is not None:
@@ -270,10 +282,11 @@ def _list_first(
     """
     call = selection.call
     first = _FirstJobs(selection, upcoming, explain)
-    has_slow_filter = bool(call.text or call.stage or call.queue_name)
+    has_slow_filter = bool(call.text or call.stage or call.queue_name or call.where != NO_PARAMS)
     scanned_count = 0
     for shard in shards:
-        jobs, begin = selection.candidates(shard), 0
+        headers = selection.header_filter(shard)
+        jobs, begin = (yield from _candidates(selection, shard, headers)), 0
         if call.dead:
             jobs.reverse()  # The newest failed jobs sort first.
         while begin < len(jobs):
@@ -285,7 +298,7 @@ def _list_first(
                 scanned_count = 0
             scanned_count += len(batch)
             batch = yield from _narrow(selection, shard, batch)
-            first.add(shard, batch)
+            first.add(shard, batch, headers)
     for page, more in paginate([*first.infos.values()], page_bytes):
         yield JobList(page, 0 if more else first.total), more
 
@@ -314,14 +327,15 @@ class _FirstJobs:
     def is_full(self) -> bool:
         return len(self.infos) >= self._call.limit
 
-    def add(self, shard: Shard, jobs: list[JobId]) -> None:
+    def add(self, shard: Shard, jobs: list[JobId], headers: HeaderFilter) -> None:
         """Count some jobs of a shard, and keep those that sort first."""
         if self._counted:
             jobs = [*filterfalse(self._counted.__contains__, jobs)]
         if not shard.queue.can_dispatch:
             self._counted.update(filter(shard.__contains__, jobs))
         kept, after = self.infos, self._call.after
-        count, keys = _sort_keys(shard, jobs, self._call.task, next(reversed(kept)) if self.is_full else None)
+        last = next(reversed(kept)) if self.is_full else None
+        count, keys = _sort_keys(shard, jobs, self._call.task, headers, last)
         self.total += count
         listed = {job for _, job in kept}  # A job can move between shards during the scan.
         if keys := sorted(key for key in keys if (after is None or key > after) and key[1] not in listed):
@@ -331,7 +345,7 @@ class _FirstJobs:
 
 
 def _sort_keys(
-    shard: Shard, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
+    shard: Shard, jobs: Sequence[JobId], task: str | None, headers: HeaderFilter, last: SortKey | None
 ) -> tuple[int, list[SortKey]]:
     """Select the jobs to show in a job listing, and return their number and their sort keys.
 
@@ -343,7 +357,6 @@ def _sort_keys(
             missing from the result.
     """
     ready, delayed = shard.jobs.ready, shard.jobs.delayed
-    prefixes = None if task is None else shard.jobs.headers.prefixes_of(task)
     until = _LATEST if last is None or last[0] < 0 else last[0].to_bytes(6)
     keys: list[SortKey] = []
     count = 0
@@ -351,7 +364,7 @@ def _sort_keys(
     for job in jobs:
         packed = ready.get(job) or delayed.get(job)
         if packed is not None:
-            if prefixes is None or packed[:4] in prefixes:
+            if task is None or headers[packed[:4]]:
                 count += 1
                 time_bytes = packed[10:PREFIX_BYTES]
                 if time_bytes == _NOT_DELAYED:

@@ -119,7 +119,7 @@ class JobLookup:
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
         explain = self._new_explainer().explain
         upcoming, page_bytes = self._scheduler.next_occurrences(), self._limits.answer_max_bytes
-        pages = list_pages(Selection(call, self._codec.values.search), shards, upcoming, page_bytes, explain)
+        pages = list_pages(Selection(call, self._codec), shards, upcoming, page_bytes, explain)
         names = self._reported.name_if_incomplete()
         return ((replace(page, unreachable=names), more) for page, more in pages) if names else pages
 

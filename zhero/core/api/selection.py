@@ -1,35 +1,33 @@
 """The filters of a job listing, applied to the jobs of a shard with as little work per job as possible."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
+from ..codec import Codec
 from ..jobs.job_info import sensitive_names
 from ..jobs.shard import Shard
+from ..matcher import Matcher
 from ..rules.policies import work_of
-from ..rules.search import STORED_STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected, stage_of
+from ..rules.search import STORED_STATES_BY_STAGE, TextSearch, is_selected, stage_of
 from ..schema.ids import JobId
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
 from ..schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
+from .header_filter import STEP_COST, HeaderFilter
 
-SEARCH_COST = 4_000
-"""The work that a text search does in one iteration of the event loop. The unit is about a microsecond."""
 _INFO_COST = 15
 _SCANNED_BYTES_PER_COST, _DECODED_BYTES_PER_COST = 200, 4
 
 
 class Selection:
-    """The jobs that a `ListJobs` call asks for.
+    """The jobs that a `ListJobs` call asks for."""
 
-    Args:
-        search_params: Creates the search for a text in encoded arguments.
-    """
-
-    def __init__(self, call: ListJobs, search_params: Callable[[str], ParamsSearch]) -> None:
+    def __init__(self, call: ListJobs, codec: Codec) -> None:
         self.call = call
-        self._search = (
-            TextSearch(call.text, search_params(call.text), includes_names=call.searches_names) if call.text else None
-        )
+        self._matcher = Matcher(call.selector, codec)
+        # An external id can look like `name=value`, which a search would take for an argument.
+        text = call.text[max(0, call.text.find("=")) :] if call.is_external_id else call.text
+        self._search = TextSearch(text, codec.values.search(text), includes_names=call.searches_names) if text else None
         self._states = [
             state
             for state, queue in QUEUE_BY_STATE.items()
@@ -57,31 +55,36 @@ class Selection:
         delayed = shard.jobs.delayed if has_packed else ()
         return [*ready, *delayed, *shard.jobs.recorded_jobs()]
 
+    def header_filter(self, shard: Shard) -> HeaderFilter:
+        return HeaderFilter(shard, self._matcher)
+
     def narrow(self, shard: Shard, jobs: Sequence[JobId], found: list[JobId]) -> Iterator[None]:
-        """Add the `jobs` that pass all filters but the task to `found`. Yield whenever the event loop must run."""
+        """Add the `jobs` that pass all filters but `header_filter` to `found`. Yield whenever the loop must run."""
         # Completed workflow steps are still stored, but count as finished.
         for excluded in filter(None, (self._hidden, shard.steps.completed)):
             jobs = [job for job in jobs if job not in excluded]
-        if self.call.stage or self.call.queue_name:
+        if self.call.stage or (self.call.queue_name and not self.call.dead):
             jobs = [job for job in jobs if self._is_in_stage_and_queue(shard, job)]
         elif self._is_by_state and not self.call.dead:
             jobs = [job for job in jobs if shard.jobs.state(job) in self._states]
-        if self._search is None:
+        if self._search is None and not self._matcher.has_params:
             found += jobs
             return
         for job in jobs:
-            if self._has_text(shard, job, self._search):
+            if self._has_params(shard, job) and (self._search is None or self._has_text(shard, job, self._search)):
                 found.append(job)
-            if self._cost > SEARCH_COST:
+            if self._cost > STEP_COST:
                 self._cost = 0
                 yield
 
     def includes(self, info: JobInfo) -> bool:
-        """Check the task and the state of a job, which may have changed since the job's id was collected."""
+        """Check all filters but the text for a job, which may have changed since the job's id was collected."""
         call = self.call
         if (info.state is JobState.DEAD) is not call.dead or info.state is JobState.BROADCAST:
             return False
         if call.task not in (None, info.task) or (self._is_by_state and info.state not in self._states):
+            return False
+        if not (self._matcher.matches_tags(info.carried) and self._matcher.matches_params(info.params, info.sensitive)):
             return False
         return is_selected(call, info.task, info.queue, stage_of(info.state, info.attempt, info.outcome))
 
@@ -101,6 +104,18 @@ class Selection:
             return False
         queue = (work_of(header, shard.queue.policies)[2] or header.queue) if self.call.queue_name else ""
         return state in self._states and is_selected(self.call, header.task, queue, stage)
+
+    def _has_params(self, shard: Shard, job: JobId) -> bool:
+        if not self._matcher.has_params:
+            return True
+        if (packed := shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)) is not None:
+            header, params = shard.jobs.headers.header_of(packed), packed[PREFIX_BYTES:]
+        elif (record := shard.jobs.peek_record(job) or shard.dead.get(job)) is not None:
+            header, params = record.header, record.params
+        else:
+            return False
+        self._cost += 5 + len(params) // _DECODED_BYTES_PER_COST
+        return self._matcher.matches_params(params, sensitive_names(header, params, shard.queue.policies))
 
     def _has_text(self, shard: Shard, job: JobId, search: TextSearch) -> bool:
         packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)

@@ -14,7 +14,7 @@ UNFINISHED_RUNS_MAX_COUNT = 1_000
 """The number of unfinished runs that a status lists. It prefers late runs, and then the oldest ones."""
 NEEDED_TASKS_MAX_COUNT = 100
 """The number of missing tasks that a node remembers. It ignores further ones."""
-_PAUSES = ("paused", "queue_paused")
+_PAUSES = ("paused", "queue_paused", "filter_paused")
 
 
 def unfinished_runs(

@@ -35,11 +35,10 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.queues import ANY_QUEUE
 from ..schema.stored_as_jobs import SCHEDULE_TASK, TAKE_TASK_PREFIX
 from ..schema.timestamps import deadline_after, earliest
-from ..schema.values import Pause, TaskSpec
+from ..schema.values import Header, Pause, TaskSpec
 from .admission import Admission
 from .inspection import Inspection
 from .override_upkeep import OverrideUpkeep
-from .pause_defaults import PauseDefaults
 
 REMIND_MS = 3600 * 1000
 """The interval between reminders that a task is still paused, in case an operator forgot to resume the task."""
@@ -128,10 +127,8 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        (matches, tasks), defaults = pauses.partial_pauses, PauseDefaults(pauses.active, self._codec)
-        self._shards.set_paused(
-            None if matches is None else lambda task, params: matches(task, defaults.complete(task, params)), tasks
-        )
+        tasks = pauses.partly_paused
+        self._shards.set_paused(self._is_job_paused if tasks else None, tasks)
         active = {(item.task, item.where): item for item in pauses.active}
         lifted = [key for key in self._paused if key not in active]
         if self._ownership.is_local:
@@ -143,6 +140,9 @@ class TaskTables:
                 self._paused[key] = pause
                 self._emit_paused(pause, now_ms)
         self._remind_at_ms = deadline_after(now_ms, REMIND_MS) if active else None
+
+    def _is_job_paused(self, header: Header, params: bytes) -> bool:
+        return any(self._member_list.pauses.partial_rules(header, params, self._shards.policies))
 
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
         now = self._member_list.pauses.wall_clock_ms(now_ms)

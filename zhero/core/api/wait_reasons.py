@@ -3,7 +3,6 @@
 Nothing is recorded for these answers. They are derived from the queues when someone asks, so they cost a job nothing.
 """
 
-from ..codec import Codec
 from ..dispatch.primary.host_limits import HostLimits
 from ..dispatch.primary.unique import newer_duplicate
 from ..jobs.shard import Shard
@@ -15,19 +14,17 @@ from ..replication.log import LocalShards
 from ..rules.policies import limits_of, work_of
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.members import MemberState
-from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
+from ..schema.selectors import selector_of
 from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
-from .pause_defaults import PauseDefaults
 
 
 class WaitExplainer:
     """Finds out why jobs are waiting. An instance caches what it learns about workers, so use it for one query."""
 
-    def __init__(self, member_list: MemberList, shards: LocalShards, readiness: Readiness, codec: Codec) -> None:
-        self._defaults = PauseDefaults(member_list.pauses.active, codec)
+    def __init__(self, member_list: MemberList, shards: LocalShards, readiness: Readiness) -> None:
         self._member_list = member_list
         self._host_limits = HostLimits(member_list, shards)
         blocker = readiness.why_not_assign
@@ -47,8 +44,7 @@ class WaitExplainer:
             return Wait("takeover")
         work = work_of(found[0], shard.queue.policies)
         # The causes that only an operator can remove come first.
-        pause = self._pause("paused", work[0], found[1]) or self._pause("queue_paused", QUEUE_PAUSE_PREFIX + work[2])
-        if pause is not None:
+        if (pause := self._pause(shard, work, *found)) is not None:
             return pause
         if work not in self._by_work:
             self._by_work[work] = self._missing_worker(work), self._full_hosts(shard, work) or self._no_slot(work)
@@ -73,12 +69,18 @@ class WaitExplainer:
                 counts[wait.limit.name] = counts.get(wait.limit.name, 0) + count
         return counts
 
-    def _pause(self, cause: str, target: str, params: bytes = NO_PARAMS) -> Wait | None:
+    def _pause(self, shard: Shard, work: WorkKey, header: Header, params: bytes) -> Wait | None:
         pauses = self._member_list.pauses
-        ends_ms = [rule.until_ms for rule in pauses.rules_for(target, self._defaults.complete(target, params))]
-        if not ends_ms:
-            return None
-        return Wait(cause, until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
+        partial = [*pauses.partial_rules(header, params, shard.queue.policies)]
+        rules_by_cause = {
+            "paused": [pauses.whole_rule(work[0]), *[rule for rule in partial if not selector_of(rule).is_scoped]],
+            "queue_paused": [pauses.whole_rule(QUEUE_PAUSE_PREFIX + work[2])],
+            "filter_paused": partial,
+        }
+        for cause, rules in rules_by_cause.items():
+            if ends_ms := [rule.until_ms for rule in rules if rule is not None]:
+                return Wait(cause, until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
+        return None
 
     def _workers(self, work: WorkKey) -> list[Member]:
         self._member_list.match_workers({work})

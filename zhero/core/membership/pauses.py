@@ -6,20 +6,23 @@ resumes a task, the member that receives the request sends the rule to all other
 Each heartbeat contains a hash of the sender's tasks and pause rules. If a member has missed a rule, it receives a hash
 that it does not recognize. It then requests the sender's tasks and rules.
 
-A member stores the latest rule for each task and argument filter, up to `PAUSES_MAX_COUNT` rules. A rule that has
-expired or was lifted stays as a tombstone, because a member can return with an older rule after any time. Only a full
-table drops tombstones, starting with the oldest.
+A member stores the latest rule for each task and filter (`selectors.py`), up to `PAUSES_MAX_COUNT` rules. A rule that
+has expired or was lifted stays as a tombstone, because a member can return with an older rule after any time. Only a
+full table drops tombstones, starting with the oldest.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from heapq import nsmallest
 
-from ..codec import NO_CODEC, ParamsMatcher
+from ..codec import NO_CODEC, Codec
 from ..limits import PAUSES_MAX_COUNT
+from ..matcher import Matcher
 from ..rules.policies import Policies, work_of
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
+from ..schema.selectors import ANY_TASK, selector_of
+from ..schema.stored_as_jobs import stores_records
 from ..schema.values import Header, Pause, WorkKey
 from .renames import Renames
 
@@ -40,13 +43,14 @@ class Pauses:
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
 
-    def __init__(self, matches: ParamsMatcher = NO_CODEC.matches, renames: Renames | None = None) -> None:
+    def __init__(self, codec: Codec = NO_CODEC, renames: Renames | None = None) -> None:
         self._renames = renames or Renames()
-        self._matches = matches
+        self._codec = codec
         self._active: dict[tuple[str, bytes], Pause] = {}
         self._tombstones: dict[tuple[str, bytes], Pause] = {}
         self.known: list[Pause] = []
-        self._filters_by_task: dict[str, list[bytes]] = {}  # task -> argument filters of its partial pauses
+        # The rules with a filter, by task and then by their first tag or None. Many tenants can be paused at once.
+        self._partial: dict[str, dict[tuple[str, str] | None, list[tuple[Matcher, Pause]]]] = {}
         self.tasks: set[str] = set()
         self.wall_clock_offset_ms = 0
         self.has_changed = False
@@ -64,7 +68,7 @@ class Pauses:
         """Return whether any rule pauses a job."""
         if not self.known:
             return False
-        return self.is_paused(work_of(header, policies)) or bool(self.rules_for(header.task, params))
+        return self.is_paused(work_of(header, policies)) or any(self.partial_rules(header, params, policies))
 
     def _latest(self, key: tuple[str, bytes]) -> Pause | None:
         return self._active.get(key) or self._tombstones.get(key)
@@ -140,30 +144,36 @@ class Pauses:
     def _rebuild_index(self) -> None:
         self.has_changed = True
         self.tasks.clear()
-        self._filters_by_task.clear()
+        self._partial = {}
         for pause in self.active:
             if pause.where == NO_PARAMS:
                 self.tasks.add(pause.task)
             else:
-                self._filters_by_task.setdefault(pause.task, []).append(pause.where)
+                matcher = Matcher(selector_of(pause), self._codec)
+                first_tag = next(iter(matcher.tag_headers), None)
+                self._partial.setdefault(pause.task, {}).setdefault(first_tag, []).append((matcher, pause))
 
     @property
-    def partial_pauses(self) -> tuple[Callable[[str, bytes], bool] | None, set[str]]:
-        """The pause rules that affect only jobs with certain arguments, as a pair `(is_paused, task_names)`.
+    def partly_paused(self) -> set[str]:
+        """The tasks that have a rule with a filter. This can include `ANY_TASK`."""
+        return set(self._partial)
 
-        `is_paused(task, params)` returns whether a job with these encoded arguments is paused. `task_names` is the set
-        of tasks that have such a rule. If there are no such rules, `is_paused` is None.
-        """
-        return (self._is_job_paused if self._filters_by_task else None), set(self._filters_by_task)
+    def whole_rule(self, name: str) -> Pause | None:
+        """Return the active rule that pauses all jobs of a task, or of a queue with `QUEUE_PAUSE_PREFIX`."""
+        return self._active.get((name, NO_PARAMS))
 
-    def rules_for(self, task: str, params: bytes) -> list[Pause]:
-        """Return the active rules that pause a job with these encoded arguments."""
-        filters = [where for where in self._filters_by_task.get(task, ()) if self._matches(params, where)]
-        return [self._active[task, where] for where in ([NO_PARAMS, *filters] if task in self.tasks else filters)]
+    def partial_rules(self, header: Header, params: bytes, policies: Policies) -> Iterator[Pause]:
+        """Yield the active rules with a filter that pause a job."""
+        for task in header.task, ANY_TASK:
+            by_tag = self._partial.get(task)
+            # The jobs of built-in tasks keep schedules and workflows going. The jobs that they cause are paused.
+            if by_tag is None or (task == ANY_TASK and stores_records(header.task)):
+                continue
+            for tag in (None, *header.carried):
+                for matcher, pause in by_tag.get(tag, ()):
+                    if matcher.matches_header(header, policies) and matcher.matches_params(params):
+                        yield pause
 
     def are_equal(self, where: bytes, other: bytes) -> bool:
         """Return whether two filters have equal values for the same arguments."""
-        return self._matches(where, other) and self._matches(other, where)
-
-    def _is_job_paused(self, task: str, params: bytes) -> bool:
-        return any(self._matches(params, where) for where in self._filters_by_task.get(task, ()))
+        return self._codec.matches(where, other) and self._codec.matches(other, where)

@@ -73,6 +73,9 @@ def trim(text: str) -> str:
 class ParamsSearch(Protocol):
     """A search for one text in encoded arguments. The runtime supplies it, because the core cannot decode values."""
 
+    is_exact: bool
+    """Whether the text has the form `name=value`, so that it matches nothing but that argument."""
+
     def may_match(self, params: bytes) -> bool:
         """Return False if `matches` is certain to. This is much faster."""
         ...
@@ -86,7 +89,7 @@ class BytesSearch:
     """The `ParamsSearch` of an engine that cannot decode values. It skips jobs with sensitive arguments."""
 
     def __init__(self, text: str) -> None:
-        self._data = text.encode(errors="replace")
+        self._data, self.is_exact = text.encode(errors="replace"), False
 
     def may_match(self, params: bytes) -> bool:
         return self._data in params
@@ -105,7 +108,7 @@ class TextSearch:
     def __init__(self, text: str, params: ParamsSearch, *, includes_names: bool = False) -> None:
         self.params = params
         self.text = fold(trim(text))
-        self._includes_names = includes_names
+        self._includes_names = includes_names and not params.is_exact
         self.may_be_id = len(self.text) >= ID_PART_MIN_LENGTH and not self.text.strip("0123456789abcdef")
 
     def is_in_names(self, job: JobId, task: str, key: str) -> bool:
@@ -131,7 +134,9 @@ class TextSearch:
 
     def is_in_error(self, failure: Failure | None) -> bool:
         """Return whether the text is in the type and the message of an error."""
-        return failure is not None and self.text in fold(f"{failure.kind}: {failure.message}")
+        if failure is None or self.params.is_exact:
+            return False
+        return self.text in fold(f"{failure.kind}: {failure.message}")
 
 
 @dataclass(slots=True)

@@ -1,10 +1,10 @@
-"""Which tags are valid, and which jobs a filter by tags selects."""
+"""Which tags are valid, and which calls need every member to support them."""
 
 from collections.abc import Callable
 from functools import lru_cache
 
-from ..schema.payloads import CarriedHeaders
-from ..schema.requests import Call, Enqueue, Refusal, Refused
+from ..schema.payloads import NO_PARAMS, CarriedHeaders
+from ..schema.requests import Call, Enqueue, ListJobs, PauseJobs, Refusal, Refused
 from ..schema.tags import TAG_NAME_MAX_LENGTH, TAG_VALUE_MAX_LENGTH, TAGS_MAX_COUNT, Tags, tags_of
 from .merged_enqueues import own_carried
 from .releases import Feature
@@ -51,13 +51,13 @@ def is_tagged(call: Enqueue) -> bool:
 
 
 def needs_tags(call: Call) -> bool:
-    """Return whether a call needs `Feature.TAGS`."""
-    return type(call) is Enqueue and is_tagged(call)
-
-
-def has_tags(carried: CarriedHeaders, wanted: CarriedHeaders) -> bool:
-    """Return whether a job has all tags of a filter. `wanted` is the result of `tag_headers`."""
-    for header in wanted:  # noqa: SIM110  # A listing calls this for every header, and `all` is three times slower.
-        if header not in carried:
+    """Return whether a call needs `Feature.TAGS`, because zhero 0.5.0 would ignore a part of it."""
+    match call:
+        case Enqueue():
+            return is_tagged(call)
+        case ListJobs():
+            return bool(call.tags) or call.where != NO_PARAMS or (call.dead and bool(call.queue_name))
+        case PauseJobs():
+            return call.selector.is_scoped
+        case _:
             return False
-    return True

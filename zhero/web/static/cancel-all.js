@@ -9,6 +9,7 @@ import { unreachableNote, usageBar } from "./components.js";
 import { formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatCount, formatTime, pluralize } from "./format.js";
+import { describeFilter, jobFilter } from "./job-list.js";
 import { refresh } from "./polling.js";
 
 const PART_COUNT = 500;
@@ -16,14 +17,13 @@ const SELECTION_TIMEOUT_MS = 300_000;
 
 let isSelecting = false;
 
-export async function confirmCancelAll({ stage, task = "", text = "", queue = "" }, tabLabel) {
+export async function confirmCancelAll(query, tabLabel) {
   if (isSelecting) return;
   isSelecting = true;
   const slowNotice = setTimeout(() => notify("Counting the jobs…"), 500);
   try {
-    const selection = await get("waiting-ids", { stage, task, text, queue }, SELECTION_TIMEOUT_MS);
-    const filters = Object.entries({ task, text, queue }).filter(([, value]) => value).map(([name, value]) => `${name}: ${value}`);
-    if (selection.ids.length) showDialog(selection, [tabLabel, ...filters].join(" · "));
+    const selection = await get("waiting-ids", { stage: query.stage, ...jobFilter(query) }, SELECTION_TIMEOUT_MS);
+    if (selection.ids.length) showDialog(selection, [tabLabel, describeFilter(query)].filter(Boolean).join(" · "));
     else notify(`None of these jobs can be cancelled together.${stepsText(selection)}${silentText(selection)}`, "bad");
   } catch (error) {
     notify(error.message, "bad");

@@ -8,7 +8,7 @@ import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatCount, pluralize } from "./format.js";
 import { confirmDiscardJob } from "./job-actions.js";
-import { bulkButton, errorText, filterChip, filterForm, isWorkflow, pagination, reachNote, taskCell } from "./job-list.js";
+import { bulkButton, errorText, filterChips, filterForm, hasJobFilter, isWorkflow, jobFilter, pagination, reachNote, taskCell } from "./job-list.js";
 import { redraw } from "./polling.js";
 
 const FIRST_GROUPS = 5;
@@ -33,8 +33,7 @@ const confirmDiscard = (count, payload) => confirmDialog(`Discard ${pluralize(co
   () => runAction("discard", payload, clearingSelection(discardedMessage)));
 
 // Select the jobs that were counted: those that match the filter and had failed by the time `until`.
-const counted = ({ task, text, error }, count, until) =>
-  ({ until, max_count: count, task: task || null, text: text || null, error: error || null });
+const counted = (query, count, until) => ({ until, max_count: count, ...jobFilter(query), error: query.error || null });
 
 // Return buttons that act on the selected jobs. Without a selection, they act on all matching jobs on all pages.
 function bulkButtons({ total, last_at }, ids, query, isFiltered) {
@@ -54,15 +53,12 @@ const groupColumns = (urlOf, unit, now) => [
   ["Last", (group) => (group.last_at ? timeAgo(group.last_at, now) : "–"), "number"],
 ];
 
-const kindTabs = ({ name, query: { task, text } }, counts) => h("nav", { class: "tabs", "aria-label": "Kind of failures", key: "kinds" },
+const kindTabs = ({ name, query }, counts) => h("nav", { class: "tabs", "aria-label": "Kind of failures", key: "kinds" },
   [["failed", "Failed jobs"], ["attempts", "All failed attempts"]].map(([screen, label]) =>
-    h("a", { href: screenUrl(screen, { task, text }), "aria-current": screen === name ? "true" : null }, label, tabCount(counts[screen]))));
-
-// Return the filters that both tabs have.
-const sharedFilter = ({ query: { task = "", text = "" } }) => ({ task, text });
+    h("a", { href: screenUrl(screen, { ...jobFilter(query), params: null }), "aria-current": screen === name ? "true" : null }, label, tabCount(counts[screen]))));
 
 function groupsTable({ groups, group_count, now, visitor }, route) {
-  const queryOf = (group) => ({ text: route.query.text, task: group.name, error: group.error });
+  const queryOf = (group) => ({ ...jobFilter(route.query), task: group.name, error: group.error });
   const payloadOf = (group) => counted(queryOf(group), group.count, group.last_at);
   const toggle = () => { showsAllGroups = !showsAllGroups; redraw(); };
   return [
@@ -81,11 +77,11 @@ function groupsTable({ groups, group_count, now, visitor }, route) {
 
 export const attempts = {
   async load(route) {
-    const [grouped, list] = await Promise.all([get("failure-groups", { ...route.query, attempts: "yes" }), get("failed", sharedFilter(route))]);
+    const [grouped, list] = await Promise.all([get("failure-groups", { ...route.query, attempts: "yes" }), get("failed", jobFilter(route.query))]);
     return { ...grouped, counts: { failed: list.total, attempts: grouped.job_count } };
   },
   draw: (data, route) => [
-    title("Failed", h("span", { class: "muted" }, pluralize(data.job_count, "attempt")), filterForm(route)),
+    title("Failed", h("span", { class: "muted" }, pluralize(data.job_count, "attempt")), filterChips(route), filterForm(route)),
     kindTabs(route, data.counts),
     unreachableNote(data),
     data.groups.length ? table(groupColumns((group) => screenUrl("job", { id: group.example }), "Attempts", data.now), data.groups, groupKey)
@@ -101,7 +97,7 @@ function checkbox(label, ids, checked) {
 export const failed = {
   async load(route) {
     const [list, grouped, tried] = await Promise.all([get("failed", route.query), get("failure-groups", route.query),
-      getRecent("failure-groups", { ...sharedFilter(route), attempts: "yes" }, ATTEMPTS_MAX_AGE_MS)]);
+      route.query.params ? {} : getRecent("failure-groups", { ...jobFilter(route.query), attempts: "yes" }, ATTEMPTS_MAX_AGE_MS)]);
     // The total comes from the groups, like the cut-off time of the bulk actions.
     return { ...grouped, ...list, total: grouped.job_count, counts: { failed: grouped.job_count, attempts: tried.job_count } };
   },
@@ -122,9 +118,9 @@ export const failed = {
         button("Discard", () => confirmDiscardJob(job, discardedMessage), "danger"),
       ], "actions"],
     ];
-    const isFiltered = route.query.task || route.query.text || route.query.error;
+    const isFiltered = hasJobFilter(route.query) || route.query.error;
     return [
-      title("Failed", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "error"), filterForm(route),
+      title("Failed", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChips(route, "error"), filterForm(route),
         mayAct && data.total ? bulkButtons(data, selected, route.query, isFiltered) : null),
       kindTabs(route, data.counts),
       unreachableNote(data),

@@ -4,7 +4,7 @@ import { get, getRecent } from "./api.js";
 import { argumentsCell, badge, emptyState, table, tabs, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
-import { errorText, filterChip, filterForm, pagination, taskCell, timeCell } from "./job-list.js";
+import { errorText, filterChips, filterForm, pagination, taskCell, timeCell } from "./job-list.js";
 
 const OUTCOMES = [["", "All"], ["succeeded", "Succeeded"], ["failed", "Failed"], ["cancelled", "Cancelled"], ["expired", "Expired"]];
 const COUNTS_MAX_AGE_MS = 10_000; // A count reads the whole history.
@@ -37,7 +37,7 @@ export const finished = {
   draw(data, route) {
     const isFiltered = Object.values(route.query).some(Boolean);
     return [
-      title("History", ["queue", "schedule", "parent"].map((name) => filterChip(route, name)), filterForm(route, ["task", "text", "day"])),
+      title("History", filterChips(route, "schedule", "parent"), filterForm(route, ["task", "tags", "text", "day"])),
       tabs("Outcome", route, "outcome", route.query.outcome ?? "", OUTCOMES.map(([name, label]) => [name, label, data.outcomes[name || "all"]])),
       unreachableNote(data),
       data.on_disk ? null : h("p", { class: "note wait" }, "No node keeps a history file, so finished jobs are listed only briefly. The history needs a journal."),

@@ -12,10 +12,34 @@ export const WORKFLOW_TASK = "runFlow";
 const UNTIL_PREFIXES = { sleep: "ends ", message: "deadline ", limit: "expected " };
 const FILTERS = {
   task: { type: "search", placeholder: "Task", "aria-label": "Filter by task name" },
+  tags: { type: "search", placeholder: "Tags", "aria-label": "Filter by tags, such as tenant=acme" },
   text: { type: "search", placeholder: "Text", "aria-label": "Filter by text in the arguments or the error" },
   key: { type: "search", placeholder: "Key", "aria-label": "Find the override of a key" },
   day: { type: "date", "aria-label": "Filter by the day on which the job finished" },
 };
+
+// The query parameters that select jobs in every list and every bulk action.
+const JOB_FILTERS = ["task", "queue", "tags", "params", "text"];
+export const jobFilter = (query) => Object.fromEntries(JOB_FILTERS.filter((name) => query[name]).map((name) => [name, query[name]]));
+export const describeFilter = (query) => Object.entries(jobFilter(query)).map(([name, value]) => `${name}: ${value}`).join(" · ");
+export const hasJobFilter = (query) => JOB_FILTERS.some((name) => query[name]);
+
+// Return a tag as the filter field takes it, with the quotes of a shell.
+const tagText = (name, value) => `${name}=${/^[\w@%+=:,./-]+$/.test(value) ? value : `'${value.replaceAll("'", `'"'"'`)}'`}`;
+
+// Return the screen and the tab that list a job.
+function listOf({ state, stage, ended_at: endedAt }) {
+  if (state === "dead") return ["failed"];
+  if (endedAt) return ["history"];
+  return stage === "running" ? ["running"] : ["jobs", stage];
+}
+
+// Return a link for each tag of a job, which lists the jobs with that tag.
+export function tagLinks(job) {
+  const [screen, stage] = listOf(job);
+  return Object.entries(job.tags ?? {}).map(([name, value]) =>
+    [h("a", { class: "pill chip", href: screenUrl(screen, { stage, tags: tagText(name, value) }) }, `${name}=${value}`), " "]);
+}
 
 export const isWorkflow = (job) => job.name === WORKFLOW_TASK;
 export const jobName = (job) => (isWorkflow(job) ? job.params.flow || "Workflow" : job.name);
@@ -23,6 +47,7 @@ export const jobName = (job) => (isWorkflow(job) ? job.params.flow || "Workflow"
 export const taskCell = (job) => [
   isWorkflow(job) ? h("a", { href: screenUrl("workflow", { id: job.id }) }, jobName(job)) : jobLink(job.id, job.name),
   h("code", { class: "muted" }, shortId(job.id), job.queue_name && job.queue_name !== "default" ? ` · ${job.queue_name}` : null),
+  Object.keys(job.tags ?? {}).length ? h("div", {}, tagLinks(job)) : null,
 ];
 
 export const stateBadge = (job) => badge(job.stage);
@@ -50,7 +75,7 @@ export function pagination(data, route) {
 }
 
 // Return the filter fields of a job list. The filter applies when the user presses Enter or leaves a changed field.
-export function filterForm(route, names = ["task", "text"]) {
+export function filterForm(route, names = ["task", "tags", "text"]) {
   const apply = (event) => {
     event.preventDefault();
     const { elements } = event.currentTarget.form ?? event.currentTarget;
@@ -73,7 +98,8 @@ export const bulkButton = (text, onclick, className) => button(text, (event) => 
 }, className);
 
 // Show a filter that a link has set and that has no field. Following the returned link removes the filter.
-export const filterChip = (route, name) => (route.query[name]
+const filterChip = (route, name) => (route.query[name]
   ? h("a", { class: "pill chip", href: screenUrl(route.name, { ...route.query, [name]: null, after: null }), title: "Remove this filter" },
     `× ${name}: ${route.query[name]}`)
   : null);
+export const filterChips = (route, ...names) => ["queue", "params", ...names].map((name) => filterChip(route, name));

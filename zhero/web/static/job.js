@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 import { durableSteps } from "./durable-steps.js";
 import { elapsedMs, formatDuration, formatValue, pluralize, sentence } from "./format.js";
 import { cancelButton, retryButtons, sendButton, wakeButton } from "./job-actions.js";
-import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
+import { isWorkflow, jobName, reasonText, stateBadge, tagLinks } from "./job-list.js";
 
 const SUSPENSIONS_SHOWN = 5;
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
@@ -65,6 +65,7 @@ function details(job, now) {
   return definitions([
     ["Task", isWorkflow(job) ? null : link("task", { name: job.name }, job.name)],
     ["Queue", job.queue_name],
+    ["Tags", Object.keys(job.tags ?? {}).length && tagLinks(job)],
     ["Enqueued", time(job.enqueued_at)],
     ["Due", time(job.run_at)],
     ["Expires", time(job.expires_at)],

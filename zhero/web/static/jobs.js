@@ -6,7 +6,8 @@ import { argumentsCell, emptyState, progressBar, table, tabs, timeAgo, title, un
 import { h } from "./dom.js";
 import { elapsedMs, formatDuration, pluralize } from "./format.js";
 import { cancelButton, retryButtons, sendButton, wakeButton } from "./job-actions.js";
-import { bulkButton, errorText, filterChip, filterForm, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
+import { bulkButton, describeFilter, errorText, filterChips, filterForm, hasJobFilter, jobFilter, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
+import { openPauseDialog, pauseNote } from "./pausing.js";
 
 const STAGES = {
   waiting: { label: "Waiting", heading: "No waiting jobs", hint: "Jobs that are due but have not started appear here." },
@@ -24,7 +25,7 @@ export const running = {
   load: (route) => get("jobs", { ...route.query, stage: "running" }),
   draw(data, route) {
     return [
-      title("Running", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "queue"), filterForm(route)),
+      title("Running", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChips(route), filterForm(route)),
       unreachableNote(data),
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
@@ -48,17 +49,20 @@ function withStage({ name, query }) {
 export const jobs = {
   async load(route) {
     const { query } = withStage(route);
-    const [list, { stages }] = await Promise.all([get("jobs", query), get("stage-counts", query)]);
-    return { ...list, stages: { ...stages, [query.stage]: list.total } };
+    const [list, { stages }, { pauses }] = await Promise.all([get("jobs", query), get("stage-counts", query), get("pauses")]);
+    return { ...list, pauses, stages: { ...stages, [query.stage]: list.total } };
   },
   draw(data, givenRoute) {
     const route = withStage(givenRoute);
-    const { stage, task, text, queue } = route.query;
+    const { stage, tags, text } = route.query;
+    const isFiltered = hasJobFilter(route.query);
     const retryColumns = [["Attempts", (job) => job.attempt, "number"], ["Last error", (job) => errorText(job.error ?? job.status), "wide"]];
     return [
-      title(STAGES[stage].label, filterChip(route, "queue"), filterForm(route),
-        data.visitor.may_act && data.total ? h("span", { class: "buttons" },
-          bulkButton(task || text || queue ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger")) : null),
+      title(STAGES[stage].label, filterChips(route), filterForm(route),
+        data.visitor.may_act && (data.total || tags) ? h("span", { class: "buttons" },
+          tags && !text ? bulkButton("Pause matching", () => openPauseDialog(jobFilter(route.query), describeFilter(route.query))) : null,
+          data.total ? bulkButton(isFiltered ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger") : null) : null),
+      data.pauses.map((pause) => pauseNote(pause, data)),
       tabs("Kind of waiting jobs", route, "stage", stage, Object.entries(STAGES).map(([name, { label }]) => [name, label, data.stages[name]])),
       unreachableNote(data),
       data.jobs.length ? table([
@@ -68,7 +72,7 @@ export const jobs = {
         ...(stage === "retrying" ? retryColumns : [["Enqueued", (job) => (job.enqueued_at ? timeAgo(job.enqueued_at, data.now) : "–"), "number"]]),
         ["Arguments", argumentsCell, "wide"],
         ["", (job) => (data.visitor.may_act ? waitingButtons(job) : null), "actions"],
-      ], data.jobs, (job) => job.id) : emptyState(STAGES[stage].heading, task || text || queue ? "No job matches this filter." : STAGES[stage].hint),
+      ], data.jobs, (job) => job.id) : emptyState(STAGES[stage].heading, isFiltered ? "No job matches this filter." : STAGES[stage].hint),
       pagination(data, route),
     ];
   },

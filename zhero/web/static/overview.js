@@ -31,6 +31,7 @@ function problemLink({ kind, subject }) {
 function* warnings(data) {
   for (const problem of data.problems) yield [problem.severity === "error" ? "bad" : "wait", problem.text, problemLink(problem)];
   for (const pause of data.pauses) yield ["wait", `${pause} is paused: its jobs wait.`, "#/tasks"];
+  for (const pause of data.scoped_pauses) yield ["wait", `${pause} is paused: its jobs wait.`, "#/jobs"];
   for (const queue of data.paused_queues) yield ["wait", `The queue ${queue} is paused: its jobs wait.`, "#/queues"];
 }
 

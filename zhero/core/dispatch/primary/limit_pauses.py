@@ -18,6 +18,7 @@ from ...schema.entries import Imported
 from ...schema.events import TaskPaused
 from ...schema.payloads import NO_PARAMS
 from ...schema.records import Chunk, JobRecord
+from ...schema.selectors import rule_key, selector_of
 from ...schema.values import Pause
 from ...schema.versions import Version
 
@@ -39,9 +40,12 @@ def limits_to_pause(task: str, limits: tuple[LimitSpec, ...]) -> list[LimitSpec]
 def redact_filter(pause: Pause, policies: Policies) -> Pause:
     """Hide the arguments of a user's pause if a deploy has marked one of them as sensitive since."""
     # The core cannot decode the filter. A value that contains such a name is hidden too, which does no harm.
-    sensitive = policies[pause.task].sensitive if pause.task in policies else ()
-    name = next((name for name in sensitive if name.encode() in pause.where), None)
-    return pause if name is None else replace(pause, where=_as_filter(name, HIDDEN_VALUE), defaults=())
+    selector = selector_of(pause)
+    tasks = [task for task in ([selector.task] if selector.task else policies) if task in policies]
+    name = next((name for task in tasks for name in policies[task].sensitive if name.encode() in selector.where), None)
+    if name is None:
+        return pause
+    return replace(pause, where=rule_key(selector._replace(where=_as_filter(name, HIDDEN_VALUE)))[1], defaults=())
 
 
 class LimitPauses:
