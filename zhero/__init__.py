@@ -99,6 +99,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .tasks.dynamic_schedules.plan import Plan
     from .tasks.flow import Flow, FlowStep
     from .views.durable_steps import DurableStepView
+    from .views.erasures import ErasureReport
     from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
     from .views.exports import ExportSummary, ImportSummary
     from .views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
@@ -138,6 +139,7 @@ __all__ = [
     "JobFilter",
     "JobView",
     "JobViews",
+    "ErasureReport",
     "ExportSummary",
     "ImportSummary",
     "Limit",

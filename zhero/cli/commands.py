@@ -19,6 +19,7 @@ from ..views.internal_tasks import fold_internal_tasks
 from ..views.outcomes import Outcomes
 from .durable_steps import send
 from .durations import durations
+from .erase import erase
 from .filters import filter_of
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
@@ -39,7 +40,7 @@ from .schedules import plan, schedules
 from .status import members, status
 from .top import top
 from .ui import ui
-from .waiting_jobs import cancel, wake
+from .waiting_jobs import cancel, reschedule, wake
 from .workflows import workflow
 
 Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
@@ -159,6 +160,8 @@ COMMANDS: dict[str, Command] = {
     "ui": ui,
     "cancel": cancel,
     "wake": wake,
+    "reschedule": reschedule,
+    "erase": erase,
     "send": send,
     "retry": retry,
     "discard": discard,

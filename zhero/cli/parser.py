@@ -260,6 +260,15 @@ def _add_job_actions(add: _AddCommand) -> None:
     wake = add("wake", "run a scheduled or retrying job now", f"zhero wake {example_id}")
     wake.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     _add_connection_options(wake)
+    reschedule = add("reschedule", "change the time or priority of a waiting job", "zhero reschedule mail-7 --in 1h")
+    reschedule.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    _add_time_and_priority(reschedule)
+    _add_connection_options(reschedule)
+    erase = add("erase", "cancel jobs, and remove all of their data for good", "zhero erase --tag tenant=acme")
+    erase.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
+    _add_tags(erase, "erase the jobs and schedules that have this tag")
+    erase.add_argument("--yes", action="store_true", help="do not ask first")
+    _add_connection_options(erase)
     send = add("send", "send a message to a job", "zhero send refund-17 approval true")
     send.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     send.add_argument("message", type=_parse_text, metavar="NAME", help="name of the message")
@@ -506,18 +515,7 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     enqueue.add_argument(
         "--json", type=_parse_json_params, default={}, metavar="PARAMS", help="all arguments, as a JSON object"
     )
-    enqueue.add_argument(
-        "--priority", type=int, metavar="N", help="priority from -100 to 100; jobs with a higher priority run first"
-    )
-    when = enqueue.add_mutually_exclusive_group()
-    when.add_argument("--in", dest="run_in", type=_parse_delay, metavar="DURATION", help="delay, such as 90s or 2d")
-    when.add_argument(
-        "--at",
-        dest="run_at",
-        type=partial(_parse_time, side="future"),
-        metavar="TIME",
-        help="delay the job until this time, such as 2030-01-31T12:00:00",
-    )
+    _add_time_and_priority(enqueue)
     enqueue.add_argument("--queue", metavar="NAME", help="named queue of the job; default: the queue of the task")
     help_text = "drop the job unless it starts within this long after it is due, such as 10m, or by this time"
     enqueue.add_argument(
@@ -595,6 +593,21 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
             f"--{action}", dest="act", action="store_const", const=action.replace("-", "_"), help=help_text
         )
     _add_connection_options(plan)
+
+
+def _add_time_and_priority(command: argparse.ArgumentParser) -> None:
+    command.add_argument(
+        "--priority", type=int, metavar="N", help="priority from -100 to 100; jobs with a higher priority run first"
+    )
+    when = command.add_mutually_exclusive_group()
+    when.add_argument("--in", dest="run_in", type=_parse_delay, metavar="DURATION", help="delay, such as 90s or 2d")
+    when.add_argument(
+        "--at",
+        dest="run_at",
+        type=partial(_parse_time, side="future"),
+        metavar="TIME",
+        help="delay the job until this time, such as 2030-01-31T12:00:00",
+    )
 
 
 def _add_tags(command: argparse.ArgumentParser, help_text: str) -> None:

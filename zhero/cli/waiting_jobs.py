@@ -1,4 +1,4 @@
-"""The commands that change waiting jobs: `zhero cancel` and `zhero wake`."""
+"""The commands that change waiting jobs: `zhero cancel`, `zhero wake` and `zhero reschedule`."""
 
 import argparse
 import asyncio
@@ -40,6 +40,15 @@ async def wake(client: Client, args: argparse.Namespace) -> bool:
     return report_if_failed(False, f"job {args.id} is neither scheduled nor retrying: it is {view.stage}{reason}{hint}")
 
 
+async def reschedule(client: Client, args: argparse.Namespace) -> bool:
+    if args.run_in is None and args.run_at is None and args.priority is None:
+        raise ConfigError("one of --in, --at and --priority is required")
+    if await client.reschedule(args.id, run_in=args.run_in, run_at=args.run_at, priority=args.priority):
+        return True
+    stage = (await client.job(args.id)).stage
+    return report_if_failed(False, f"job {args.id} was not changed, because it is not waiting to start: it is {stage}")
+
+
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if args.id is not None:
         task = await periodic_task_of(channel_of(client), args.id)
@@ -63,9 +72,7 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
     if selection.last_at is not None and not args.yes:
         warn_unresponsive(selection.silent)
         jobs = f"{pluralize(len(selection.jobs), 'waiting job')}, enqueued until {format_time(selection.last_at)}"
-        if not sys.stdin.isatty():
-            raise ConfigError(f"nothing was cancelled: add --yes to cancel {jobs}")
-        if (await _ask(f"Cancel {jobs}? [y/N] ")).strip().lower() not in ("y", "yes"):
+        if not await confirm("cancel", jobs, "nothing was cancelled"):
             return report_if_failed(False, "nothing was cancelled")
     shown_at_s = float("-inf")
 
@@ -96,6 +103,13 @@ async def _note_unfinished_steps(client: Client, job_id: str) -> bool:
                 "and may still succeed within its timeout"
             )
     return view.id == job_id
+
+
+async def confirm(verb: str, what: str, unchanged: str) -> bool:
+    """Ask the user whether to go on. Without a terminal, raise `ConfigError`, whose text begins with `unchanged`."""
+    if not sys.stdin.isatty():
+        raise ConfigError(f"{unchanged}: add --yes to {verb} {what}")
+    return (await _ask(f"{verb.capitalize()} {what}? [y/N] ")).strip().lower() in ("y", "yes")
 
 
 async def _ask(question: str) -> str:

@@ -1,6 +1,6 @@
 """The numeric ids that identify the type of each message, request, reply and log entry when it is serialized."""
 
-from ..core.schema import entries, exports, gossip, history, messages, overrides, requests
+from ..core.schema import entries, erasures, exports, gossip, history, messages, overrides, requests
 
 TYPE_IDS: dict[type, int] = {
     requests.ClientRequest: 1,
@@ -84,6 +84,8 @@ TYPE_IDS: dict[type, int] = {
     requests.SendMail: 49,
     requests.ReadMail: 61,
     requests.TendChildren: 121,
+    erasures.EraseJobs: 130,
+    requests.RescheduleJob: 133,
     exports.BeginExport: 50,
     exports.CheckExport: 51,
     exports.ReadExport: 52,
@@ -110,6 +112,7 @@ TYPE_IDS: dict[type, int] = {
     requests.EnqueueResults: 127,
     overrides.OverrideList: 58,
     requests.MailPage: 122,
+    erasures.ErasureState: 131,
     # entries
     entries.Put: 96,
     entries.Due: 97,
@@ -136,5 +139,6 @@ TYPE_IDS: dict[type, int] = {
     entries.CheckpointSaved: 118,
     entries.TransferStarted: 119,
     entries.Delivered: 123,
+    entries.Erased: 132,
 }
 """The wire id of each type. Never change an id, and never reuse one, even after its type is removed."""

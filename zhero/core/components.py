@@ -17,6 +17,7 @@ from .api.cluster_calls import ClusterCalls
 from .api.courier import Courier
 from .api.deferred_calls import DeferredCalls
 from .api.enqueue_calls import EnqueueCalls
+from .api.erasure import Eraser
 from .api.exports import Exports
 from .api.gather import Gather
 from .api.handlers import CallHandlers
@@ -412,6 +413,18 @@ class Components:
             self._has_all_jobs,
         )
         self.membership.release_gate.has_new_formats = self._has_new_formats
+        self.eraser = Eraser(
+            self.members,
+            self.shards,
+            self.replicas,
+            self.readiness,
+            admission,
+            self.worker.start_gate,
+            self.journal,
+            self.effects,
+            self.codec.schedules,
+            self._has_all_jobs,
+        )
         self.cluster_calls = ClusterCalls(
             self.members,
             self.shards,
@@ -428,6 +441,7 @@ class Components:
             replies,
             self.transfers,
             self.journal,
+            self.eraser,
         )
         self.history_calls = HistoryCalls(self.members, self.gather)
         handlers = CallHandlers(
@@ -608,6 +622,8 @@ class Components:
     def _has_new_formats(self) -> bool:
         stores = [*[log.shard.jobs for log in self.shards], *[replica.shard.jobs for _, replica in self.replicas]]
         tables = [table for store in stores for table in (store.stored_records, store.dead)]
+        if self.members.overrides.erasures or any(it.carried for store in stores for it in store.headers.by_number):
+            return True
         return any(needs_current(record) for table in tables for record in table.values())
 
     def _has_all_jobs(self) -> bool:

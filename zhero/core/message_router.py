@@ -114,6 +114,7 @@ class MessageRouter:
                 parts.intake.take(now_ms)
             if message.shard_id.name == "delayed":
                 parts.overrides.supply_owner(sender)
+            parts.overrides.supply_erasures(sender)
             parts.placement.handlers[QueryAssignments](sender, message, now_ms)
 
         cluster_handlers[QueryAssignments] = handle_query

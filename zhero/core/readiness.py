@@ -78,7 +78,7 @@ class Readiness:
         """
         blocker = self.why_not_start or self.why_not_confirm
         if blocker is None and self._stated:
-            return self._first_stated(Blocker.HOST_JOURNALS, Blocker.INBOX, Blocker.JOURNAL)
+            return self._first_stated(Blocker.HOST_JOURNALS, Blocker.INBOX, Blocker.JOURNAL, Blocker.ERASURE)
         return blocker
 
     @property

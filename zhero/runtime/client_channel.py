@@ -39,6 +39,7 @@ from ..core.api import unanswered
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.releases import Feature, lacking
 from ..core.rules.tags import needs_tags
+from ..core.schema.erasures import EraseJobs
 from ..core.schema.history import AskHistory
 from ..core.schema.ids import new_call_id
 from ..core.schema.members import Incarnation
@@ -65,6 +66,7 @@ from ..core.schema.requests import (
     PauseJobs,
     Refusal,
     Refused,
+    RescheduleJob,
     RetryFailedJob,
     SendMail,
     StartTask,
@@ -81,7 +83,7 @@ from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
 
-NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, WakeJob, StopTask, StartTask)
+NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, WakeJob, RescheduleJob, StopTask, StartTask)
 """The types of calls that the client never resends, because they are not idempotent.
 
 For example, a second request to discard a failed job would fail, although the first request succeeded.
@@ -103,6 +105,12 @@ LONG_CALL_RECONNECT_S = 30.0
 The value is long enough for a node to restart. If the client's `timeout` is longer, that timeout applies instead.
 """
 
+_NEW_CALLS: dict[type, Feature] = {
+    SendMail: Feature.MAILBOXES,
+    EraseJobs: Feature.ERASURES,
+    RescheduleJob: Feature.RESCHEDULING,
+}
+"""The calls that a node of the previous release cannot decode."""
 _IDEMPOTENT = (
     *LONG_CALLS,
     GetStats,
@@ -114,6 +122,7 @@ _IDEMPOTENT = (
     AskHistory,
     SetLimit,
     ListOverrides,
+    EraseJobs,
     SendMail,
 )
 SEARCH_PAUSE_S = 0.2
@@ -557,7 +566,7 @@ class ClientChannel(Channel):
         return failed_at_s + self._timeout_s
 
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
-        if type(call) is SendMail and (problem := lacking(Feature.MAILBOXES, [self.welcome.member])):
+        if type(call) in _NEW_CALLS and (problem := lacking(_NEW_CALLS[type(call)], [self.welcome.member])):
             return Refused(Refusal.NOT_UPGRADED, problem)
         if (problem := lacking(Feature.TAGS, [self.welcome.member])) and needs_tags(call):
             return Refused(Refusal.NOT_UPGRADED, problem)

@@ -38,6 +38,7 @@ from zhero.core.schema.entries import (
     Done,
     Due,
     Entry,
+    Erased,
     FailedJobRemoved,
     HoldEnded,
     Imported,
@@ -57,6 +58,7 @@ from zhero.core.schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from zhero.core.schema.erasures import EraseJobs, ErasureState
 from zhero.core.schema.exports import (
     BeginExport,
     CheckExport,
@@ -190,6 +192,7 @@ from zhero.core.schema.requests import (
     ReadMail,
     Refusal,
     Refused,
+    RescheduleJob,
     RetryFailedJob,
     SaveCheckpoint,
     ScheduleInfo,
@@ -356,6 +359,8 @@ CALLS: list[Call] = [
     ),
     CancelJob(JOB),
     WakeJob(JOB),
+    RescheduleJob(JOB, 3_600_000, 5),
+    EraseJobs([b"t" * 17], 1_800_000_000_000, True),
     RetryFailedJob(JOB, b"steps", 2),
     DiscardFailedJob(JOB),
     AwaitResult(JOB),
@@ -416,6 +421,7 @@ ANSWERS: list[Answer] = [
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),
     ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
     RestoreState(JobId(13), 2),
+    ErasureState(1_800_000_000_000, 3, ["web-1"], ["web-1", "web-2"], ["web-3"]),
     OverrideList([OverrideUsage(OVERRIDE, LimitSpec("customers", 1), LimitSpec("customers", 20), 3, 4)], 1, ["web-2"]),
     MailPage([LETTER], 4, 54321, True),
     HistoryReplies([HistoryReply(MEMBER, b"reply")], ["web-2"]),
@@ -542,6 +548,7 @@ ENTRIES: list[Entry] = [
     WorkerRejoined(PEER, ME),
     HoldEnded([JOB]),
     TransferStarted([JOB]),
+    Erased([JOB], 1_800_000_000_000),
 ]
 SAMPLES: dict[type, Message] = {
     **{type(call): ClientRequest(1, call) for call in CALLS},

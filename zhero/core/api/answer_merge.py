@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any, NamedTuple
 
+from ..schema.erasures import EraseJobs, ErasureState
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
 from ..schema.history import AskHistory, HistoryReplies
 from ..schema.ids import JobId
@@ -194,6 +195,16 @@ def _merge_unreachable_nodes(statuses: list[ClusterStatus]) -> list[MemberInfo]:
     return list(by_node.values())
 
 
+def _merge_erasures(states: list[ErasureState], unreachable: list[str]) -> ErasureState:
+    return ErasureState(
+        max([state.wall_ms for state in states]),
+        sum([state.count for state in states]),
+        sorted(_flatten([state.sweeping for state in states])),
+        sorted(_flatten([state.scrubbing for state in states])),
+        unreachable,
+    )
+
+
 def _sum(tables: Iterable[dict[str, int]]) -> dict[str, int]:
     summed: dict[str, int] = {}
     for table in tables:
@@ -216,5 +227,6 @@ _RULES: dict[type, _Rule] = {
     CheckExport: _Rule(ExportState, _merge_export_states),
     ReadExport: _Rule(ExportPage, _merge_export_pages),
     ListOverrides: _Rule(OverrideList, _merge_override_lists),
+    EraseJobs: _Rule(ErasureState, _merge_erasures),
     AskHistory: _Rule(HistoryReplies, _merge_histories),
 }

@@ -15,6 +15,7 @@ from ..rules.releases import Feature
 from ..rules.tags import check_tags, needs_tags
 from ..rules.validation import is_valid_pause
 from ..schema.effects import Caller
+from ..schema.erasures import EraseJobs
 from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.members import Incarnation
 from ..schema.payloads import NO_PARAMS
@@ -41,6 +42,7 @@ from ..schema.requests import (
 from ..schema.selectors import rule_key, selector_of
 from ..schema.values import Pause
 from .absence import Absence
+from .erasure import Eraser
 from .exports import Exports
 from .gather import Gather
 from .inspection import Inspection
@@ -84,6 +86,7 @@ class ClusterCalls:
         replies: Replies,
         transfers: Transfers,
         journal: JournalWriter,
+        eraser: Eraser,
     ) -> None:
         self._shards = shards
         self._limit_pauses = limit_pauses
@@ -105,6 +108,7 @@ class ClusterCalls:
         self._confirming: dict[Caller, bool] = {}
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
             FindJob: lookup.find,
+            EraseJobs: eraser.answer,
             BeginExport: exports.begin,
             CheckExport: exports.check,
             ReadExport: exports.read,
@@ -122,6 +126,9 @@ class ClusterCalls:
                 self._list(caller, call, now_ms)
             return
         own = self._own_answers[type(call)](call, now_ms)
+        if isinstance(call, EraseJobs) and isinstance(own, Refused):
+            self._replies.send(caller, own)
+            return
         if isinstance(own, JobCounts | ClusterStatus):
             self._transfers.subtract_duplicates(own)
         missing = self._missing_nodes(call)
@@ -146,6 +153,10 @@ class ClusterCalls:
 
     def _missing_nodes(self, call: Call) -> list[str]:
         """Return the names of the nodes that are not members, but may have jobs that a query should report."""
+        if isinstance(call, EraseJobs):  # Even a node that has handed its jobs off has their bytes on its disk.
+            members = self._member_list
+            gone = {it.node: departed.info.name for it, departed in members.departed.items()}
+            return sorted({*self.unrecovered_nodes, *[gone[node] for node in gone if not members.get_by_node(node)]})
         if not isinstance(call, ListJobs | CountJobs | GetStatus | BeginExport):
             return []
         return sorted({*self.unrecovered_nodes} - {member.info.name for member in self._member_list})

@@ -7,6 +7,7 @@ from ..readiness import Readiness
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..schema.effects import Caller
+from ..schema.erasures import EraseJobs
 from ..schema.exports import BeginExport, StageRestore
 from ..schema.overrides import ListOverrides, SetLimit
 from ..schema.requests import Call, ChangeSchedule, CountJobs, Enqueue, FindJob, ListJobs, PauseJobs, Refusal, Refused
@@ -18,7 +19,7 @@ from .replies import Replies
 
 QUERY_JOIN_WAIT_MS = 1_000
 """How long the first cluster-wide query waits for the join. After that, each answer states that it is incomplete."""
-_CALLS_FOR_ALL_JOBS = (PauseJobs, SetLimit, ListOverrides, ListJobs, CountJobs, BeginExport)
+_CALLS_FOR_ALL_JOBS = (PauseJobs, SetLimit, ListOverrides, ListJobs, CountJobs, BeginExport, EraseJobs)
 """The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
 
 

@@ -8,10 +8,15 @@ from ..limits import DURATION_MAX_MS
 from ..rules.call_shapes import find_parameters, find_shape
 from ..rules.definitions import Definition, parse_definition
 from ..schema.idempotency import with_custom_id
+from ..schema.payloads import CarriedHeaders
 from ..schema.requests import Enqueue
 from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.tags import are_labels
 from ..schema.values import Header, TaskSpec
 from .job_options import with_job_options
+
+TAGGED_MAX_COUNT = 20_000
+"""The number of headers with tags that are kept for reuse."""
 
 
 class JobHeaders:
@@ -27,6 +32,7 @@ class JobHeaders:
         self.signatures = signatures
         # Keyed by task, priority, announce, function and definition.
         self._shared: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
+        self._tagged: dict[tuple[int, CarriedHeaders], tuple[Header, Header]] = {}
 
     def clear_cache(self) -> None:
         """Forget the shared headers, because the task definitions have changed."""
@@ -43,7 +49,7 @@ class JobHeaders:
         if header is None:
             header = self._shared[cache_key] = self._create(call, definition)
         if call.carried:
-            header = header.with_carried(call.carried)
+            header = self._with_carried(header, call.carried)
         if call.key:
             header = header.with_key(call.key, call.call_id)
             if call.result_ttl_ms and call.result_ttl_ms > header.result_ttl_ms and not call.steps:
@@ -53,6 +59,15 @@ class JobHeaders:
         if call.queue or call.expires_ms or header.expires_ms:
             header = with_job_options(header, call, wall_ms)
         return header
+
+    def _with_carried(self, header: Header, carried: CarriedHeaders) -> Header:
+        """Return a header with carried headers. Calls that have only the same tags get the same object."""
+        if (found := self._tagged.get(key := (id(header), carried))) is None:
+            found = header, header.with_carried(carried)  # The reference to `header` keeps its id in use.
+            if are_labels(carried):
+                self._tagged = self._tagged if len(self._tagged) < TAGGED_MAX_COUNT else {}
+                self._tagged[key] = found
+        return found[1]
 
     def _create(self, call: Enqueue, definition: str) -> Header:
         spec = self.specs[call.task]

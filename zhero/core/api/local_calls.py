@@ -26,6 +26,7 @@ from ..schema.requests import (
     ReadMail,
     Refusal,
     Refused,
+    RescheduleJob,
     RetryFailedJob,
     SaveCheckpoint,
     SendMail,
@@ -42,7 +43,7 @@ from .reported_shards import ReportedShards
 from .transfers import Transfers
 
 _OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, TendChildren, *RESTORE_CALLS)
-_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob, SendMail)
+_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob, RescheduleJob, SendMail)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 
 
@@ -91,6 +92,7 @@ class LocalCalls:
             ChangeSchedule: handlers.dynamic_schedules.handle_at_owner,
             CancelJob: handlers.jobs.cancel,
             WakeJob: handlers.jobs.wake,
+            RescheduleJob: handlers.jobs.reschedule,
             RetryFailedJob: handlers.jobs.retry,
             DiscardFailedJob: handlers.jobs.discard,
             AwaitResult: handlers.jobs.await_result,
@@ -171,7 +173,7 @@ class LocalCalls:
     def _must_not_change(self, log: ShardLog, job: JobId, call: Call) -> bool:
         """Return whether a change to a local job must wait, because another node may be deciding about the job."""
         # The owner may already have started a job that is being transferred, so only the owner can change it.
-        if isinstance(call, CancelJob | WakeJob | SendMail) and log.shard.jobs.is_transferring(job):
+        if isinstance(call, CancelJob | WakeJob | RescheduleJob | SendMail) and log.shard.jobs.is_transferring(job):
             return True
         # A new message must not overtake those that zhero 0.5.0 has stored, or miss their keys.
         is_new_message = isinstance(call, SendMail) and any(it.name and not it.at_us for it in call.letters)

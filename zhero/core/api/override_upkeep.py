@@ -111,6 +111,11 @@ class OverrideUpkeep:
         if self._table.hash:
             self._sync.supply(self._member_list.members[member], Occasion.OWNER)
 
+    def supply_erasures(self, member: Incarnation) -> None:
+        """Send the table to a member that asks about any shard, before this node replies, if it has erasures."""
+        if self._table.erasures:
+            self._sync.supply(self._member_list.members[member], Occasion.ERASURES)
+
     def report(self, override: LimitOverride, now_ms: int, *, has_expired: bool = False) -> None:
         """Emit the event for a change. Only one member does, so that the log has one line for each change."""
         ends_in_ms = override.until_ms and max(0, override.until_ms - self._member_list.pauses.wall_clock_ms(now_ms))

@@ -90,7 +90,7 @@ def parcels_at_end(log: ShardLog, entry: Done | MarkedFailed) -> list[Put]:
     for job, outcome in [ending for ending in endings if ending[0] in owners] if owners else ():
         record = log.shard.jobs.record(job)
         if record is not None and record.state is not JobState.COMPLETED:
-            puts += _pack_outcome(log, record, outcome, entry.at_ms)
+            puts += pack_outcome(log, record, outcome, entry.at_ms)
             puts += pack_leftovers(log, record, _action_at_end(record, outcome), entry.at_ms) if is_final else []
     return puts
 
@@ -101,7 +101,8 @@ def _action_at_end(record: JobRecord, outcome: Outcome) -> ParcelAction:
     return ParcelAction.DELIVER if record.superseded_by else ParcelAction.DISCARD  # The id then leads to the newer job.
 
 
-def _pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int) -> Iterator[Put]:
+def pack_outcome(log: ShardLog, child: JobRecord, outcome: Outcome, now_ms: int) -> Iterator[Put]:
+    """Yield the parcels that report the end of a job to its parents."""
     for parent in [letter.job for letter in child.mailbox if letter.kind is LetterKind.PARENT]:
         # A failed child can be retried, so each of its ends is a letter of its own.
         ending = keyed_id("outcome", f"{child.job} {log_id_of(log.id)} {log.last_index}")

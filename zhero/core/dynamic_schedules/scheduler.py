@@ -16,7 +16,9 @@ from ...errors import TaskInvalid
 from ..codec import Codec
 from ..dispatch.occurrences import drop_silently, give_up_retries, is_failing_for_long
 from ..effect_buffer import EffectBuffer
+from ..membership.overrides import Overrides
 from ..replication.log import ShardLog
+from ..rules.erasures import is_recent, spared
 from ..schema.entries import CancelRequested, Put
 from ..schema.events import OccurrenceSkipped
 from ..schema.ids import JobId, keyed_id
@@ -56,7 +58,9 @@ class DynamicScheduler:
         effects: EffectBuffer,
         codec: Codec,
         wall_ms: Callable[[int], int],
+        overrides: Overrides,
     ) -> None:
+        self._overrides = overrides
         self._specs = specs
         self._paused = paused
         self._effects = effects
@@ -109,10 +113,20 @@ class DynamicScheduler:
             row = keyed_id(SCHEDULE_TASK, f"{log.id} {log.last_index} {now_ms}")
         due_at_ms = deadline_after(now_ms, delay_ms or rules.row_delay_ms(record, self._wall_ms(now_ms)))
         # The new row comes first, so that every prefix of the log contains the schedule.
-        log.append(Put(_header(name, record, old_rows), [(row, self._codec.encode(record))], now_ms, due_at_ms))
+        header = self._header(name, record, old_rows, now_ms)
+        log.append(Put(header, [(row, self._codec.encode(record))], now_ms, due_at_ms))
         _retire(log, old_rows)
         drop_silently(log, index.take_oldest_inactive(min(INACTIVE_MAX_COUNT, shard.limits.jobs_max // 10 + 1)))
         index.unchecked.pop(name, None)
+
+    def _header(self, name: str, record: ScheduleRecord, rows: list[JobRecord], now_ms: int) -> Header:
+        """Return the header of a schedule's row, or of a trigger if `name` is empty. `rows` are the current rows."""
+        tags = record.definition.tags
+        earlier = [labels_of(row.header.carried) for row in rows if tags_of(row.header.carried) == tags]
+        labels = earlier[-1] if earlier else tag_headers(tags)
+        if not earlier and is_recent(at_ms := self._overrides.erasures.latest_of_tags(labels), self._wall_ms(now_ms)):
+            labels = spared(labels, at_ms)
+        return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name, carried=labels)
 
     def remove_by_row(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Remove the schedule of which `job` is a row. Return False if `job` is any other job."""
@@ -197,7 +211,7 @@ class DynamicScheduler:
                 self.store(log, skipped, now_ms)
                 return
             params = self._codec.encode(rules.single_run(record, due_ms))
-            header = _header("", record, log.shard.dynamic_schedules.rows(record.name))
+            header = self._header("", record, log.shard.dynamic_schedules.rows(record.name), now_ms)
             log.append(Put(header, [(_trigger_id(key), params)], now_ms))
         self.store(log, rules.advance(record, due_ms, self._next_cron_time, key), now_ms)
 
@@ -223,14 +237,6 @@ def _unfinished_run(log: ShardLog, record: ScheduleRecord) -> JobId | None:
     """Return the job of the schedule's previous run, or the trigger that enqueues it, if it has not finished."""
     jobs = keyed_id(record.definition.task, record.cursor.last), _trigger_id(record.cursor.last)
     return next(filter(log.shard.jobs.is_live, jobs), None)
-
-
-def _header(name: str, record: ScheduleRecord, rows: list[JobRecord]) -> Header:
-    """Return the header of a schedule's row, or of a trigger if `name` is empty. `rows` are the current rows."""
-    tags = record.definition.tags
-    earlier = [labels_of(row.header.carried) for row in rows if tags_of(row.header.carried) == tags]
-    labels = earlier[-1] if earlier else tag_headers(tags)
-    return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name, carried=labels)
 
 
 def _trigger_id(run_key: str) -> JobId:

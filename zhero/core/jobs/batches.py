@@ -56,7 +56,7 @@ def join_records(puts: list[Put], *, uses_columns: bool) -> list[Put]:
             joined.append((replace(put, jobs=[*put.jobs]), [header]))  # The caller may still send its record.
             free_bytes = PART_BYTES - size
     for put, headers in joined:
-        if len(headers) > 1 and put.header.is_unshared:
+        if len(headers) > 1 and (put.header.carried or put.header.is_unshared):
             put.columns = columns_of(headers)
     return [put for put, _ in joined]
 

@@ -16,11 +16,12 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
+from ..schema.tags import labels_of
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from .custom_ids import can_free_id, has_custom_id
 from .lineage import Lineage
 from .queue import JobQueue
-from .result_store import TOMBSTONE_MIN_MS, ResultStore
+from .result_store import TOMBSTONE_MIN_MS, ResultStore, Source
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .store import JobStore
@@ -78,7 +79,7 @@ class Endings:
                     if group.jobs:
                         self._finish_batch(group, size)
                     in_flight, size, status = current, 0, outcome.status
-                    group = FinishedBatch([], current.header, current.worker, [], at_ms)
+                    group = FinishedBatch([], current.header, current.worker, [], at_ms, current.enqueued_at_ms)
                 group.jobs.append(job)
                 group.outcomes.append(outcome)
                 size += len(in_flight_jobs.pop(job)) - PREFIX_BYTES
@@ -104,7 +105,7 @@ class Endings:
             ):
                 self._finish_batch(group, size)
                 in_flight, size, status = None, 0, outcome.status
-                group = FinishedBatch([], record.header, record.worker, [], at_ms)
+                group = FinishedBatch([], record.header, record.worker, [], at_ms, record.enqueued_at_ms)
             del self._jobs.stored_records[job]
             group.jobs.append(job)
             group.outcomes.append(outcome)
@@ -137,7 +138,9 @@ class Endings:
             for job in jobs:
                 self.results.add_tombstone(job, at_ms)
         if header.result_ttl_ms > 0:
-            self.results.add_all(jobs, batch.outcomes, at_ms, header.result_ttl_ms)
+            self.results.add_all(
+                jobs, batch.outcomes, at_ms, header.result_ttl_ms, _source(header, batch.enqueued_at_ms)
+            )
         for record, outcome in zip(batch.records, batch.outcomes, strict=False):
             has_key = record.header.unique is not None or record.job in self._unique.keys
             if has_key or record.aliases or record.superseded_by:
@@ -170,7 +173,8 @@ class Endings:
             # The child jobs ran under another primary. Their outcomes may arrive with its stored results.
             child_outcomes = {}
         if record.header.result_ttl_ms > 0:
-            self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms)
+            source = _source(record.header, record.enqueued_at_ms)
+            self.results.add(job, outcome, child_outcomes, at_ms, record.header.result_ttl_ms, source)
         if job in self._jobs.keyed:
             self._remember_id(job, record.header, outcome.status, at_ms)
         if record.header.result_ttl_ms < TOMBSTONE_MIN_MS:
@@ -267,4 +271,10 @@ class Endings:
 
 def _finish_alike(header: Header, other: Header | None) -> bool:
     """Return whether jobs with different headers, such as jobs with custom ids, can share a `FinishedBatch`."""
-    return other is not None and header.task == other.task and header.result_ttl_ms == other.result_ttl_ms
+    if other is None or header.task != other.task or header.result_ttl_ms != other.result_ttl_ms:
+        return False
+    return header.carried == other.carried or labels_of(header.carried) == labels_of(other.carried)
+
+
+def _source(header: Header, enqueued_at_ms: int) -> Source:
+    return header.carried and labels_of(header.carried), enqueued_at_ms

@@ -28,6 +28,7 @@ from operator import is_
 from ..limits import Limits
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.payloads import CarriedHeaders, carried_size
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
 from ..schema.values import RESULT_EVICTED, SUCCEEDED, Failure, Outcome, Status
@@ -49,6 +50,9 @@ _EVICTED = "the node evicted the details, because it had reached max_bytes"
 TOMBSTONE_MIN_MS = 60_000
 """Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter."""
 
+Source = tuple[CarriedHeaders, int]
+"""What an erasure must know of a finished job: its labels (see `schema/tags.py`), and when it was enqueued."""
+
 
 class _ResultGroup:
     """A group of jobs that finished in the same millisecond with the same status.
@@ -60,9 +64,12 @@ class _ResultGroup:
     """
 
     # Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
-    __slots__ = ("evicted_count", "expires_at_ms", "index", "jobs", "outcome", "results", "ttl_ms")
+    __slots__ = ("evicted_count", "expires_at_ms", "index", "jobs", "outcome", "results", "source", "ttl_ms")
 
-    def __init__(self, expires_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int, index: int) -> None:
+    def __init__(
+        self, expires_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int, index: int, source: Source
+    ) -> None:
+        self.source = source
         self.expires_at_ms = expires_at_ms
         self.index = index
         self.jobs = jobs
@@ -118,6 +125,14 @@ class ResultStore:
         group = self._groups.get(job)
         return None if group is None else group.outcome_of(job)
 
+    def source_of(self, job: JobId) -> Source | None:
+        group = self._groups.get(job)
+        return None if group is None else group.source
+
+    def with_outcomes(self) -> list[JobId]:
+        """Return the jobs whose outcomes are stored."""
+        return [*self._groups]
+
     def index_of(self, job: JobId) -> int:
         """Return the index up to which the log must be committed before a caller may learn how `job` has finished."""
         group = self._groups.get(job)
@@ -129,22 +144,30 @@ class ResultStore:
         return self._child_outcomes.get(job)
 
     def add(
-        self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None, at_ms: int, ttl_ms: int
+        self,
+        job: JobId,
+        outcome: Outcome,
+        child_outcomes: dict[Incarnation, Outcome] | None,
+        at_ms: int,
+        ttl_ms: int,
+        source: Source | None = None,
     ) -> None:
         """Store the outcome of a job that finished at `at_ms`, and keep it for `ttl_ms`."""
         if child_outcomes is not None:
             self._child_outcomes[job] = child_outcomes
-        self.add_all([job], [outcome], at_ms, ttl_ms)
+        self.add_all([job], [outcome], at_ms, ttl_ms, source)
         if child_outcomes:
             self._count_size(job)
 
-    def add_all(self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int) -> None:
+    def add_all(
+        self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int, source: Source | None = None
+    ) -> None:
         """Store the outcomes of several jobs that all finished at `at_ms` with the same status.
 
         `jobs` must not contain duplicates. The store keeps a reference to the `jobs` list and does not copy it.
         """
         first = outcomes[0]
-        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms, self._last_index())
+        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms, self._last_index(), source or ((), at_ms))
         is_large = first is not SUCCEEDED and first.size > SMALL_OUTCOME_BYTES
         if len(outcomes) > 1 and (is_large or not all(map(is_, outcomes, repeat(first)))):
             results = {
@@ -153,7 +176,7 @@ class ResultStore:
             # A large outcome needs a group of its own, so that it can be evicted alone.
             if len(results) < len(jobs) or max(map(len, results.values())) > SMALL_OUTCOME_BYTES:
                 for job, outcome in zip(jobs, outcomes, strict=True):
-                    self.add_all([job], [outcome], at_ms, ttl_ms)
+                    self.add_all([job], [outcome], at_ms, ttl_ms, source)
                 return
             group.outcome, group.results = Outcome(first.status), results
         # Each job needs one dict entry here, and a second entry in `group.results` if the return values differ.
@@ -201,7 +224,9 @@ class ResultStore:
         child_outcomes = self._child_outcomes.get(job)
         at_ms = group.expires_at_ms - group.ttl_ms
         exported = None if child_outcomes is None else list(child_outcomes.items())
-        return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, self._unique_windows.get(job))
+        (labels, enqueued_at_ms), window = group.source, self._unique_windows.get(job)
+        age_ms = max(0, at_ms - enqueued_at_ms)
+        return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, window, labels, age_ms)
 
     def add_unique_window(self, job: JobId, window: UniqueWindow) -> None:
         """Record that duplicates of the finished `job` must be rejected until the time given in `window`.
@@ -245,7 +270,7 @@ class ResultStore:
         group = self._groups.get(job)
         if group is not None:
             chunk.results.append(self._export_result(job, group))
-            size += 80 + len(chunk.results[-1].outcome.result)
+            size += 80 + len(chunk.results[-1].outcome.result) + (carried_size(it) if (it := group.source[0]) else 0)
             if job in self._unique_windows:
                 size += len(self._unique_windows[job].aliases)
         if job in self._custom_ids:
@@ -293,6 +318,7 @@ class ResultStore:
                     None if result.child_outcomes is None else dict(result.child_outcomes),
                     result.at_ms,
                     result.ttl_ms,
+                    (result.labels, result.at_ms - result.age_ms),
                 )
                 if result.unique_window is not None:
                     self.add_unique_window(result.job, result.unique_window)

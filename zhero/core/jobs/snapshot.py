@@ -230,6 +230,7 @@ class ChunkBuilder:
         used = [packed[0][:4]] if min(packed)[:4] == max(packed)[:4] else dict.fromkeys([item[:4] for item in packed])
         for old_number in used:
             if old_number not in numbers:
+                self.size += self._shard.jobs.headers.header_of(old_number).carried_bytes
                 numbers[old_number] = len(headers).to_bytes(4)
                 headers.append(self._shard.jobs.headers.header_of(old_number))
         if all(numbers[old_number] == old_number for old_number in used):

@@ -25,6 +25,7 @@ from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import params_bytes
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedBatch, InFlightBatch, JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
+from ..schema.tags import AFTER_ERASURE_HEADER
 from ..schema.values import Header, JobState, Outcome, ProgressReport, Status
 from .crashes import is_suspect, runs_alone
 from .external_ids import ExternalIds
@@ -34,12 +35,16 @@ from .transitions import TRANSITIONS
 TIMESTAMP_MASK = (1 << 48) - 1
 """The bit mask for a six-byte timestamp. Queued jobs are stored as bytes that contain such timestamps."""
 
+TAGGED_HEADERS_MAX_COUNT = 100_000
+"""The size of a shard's table of headers from which a job with a new combination of tags gets a record instead."""
+
 
 class HeaderTable:
     """A table that gives each job header (task and options) a number, and supports lookups in both directions.
 
     Each header is stored once. A queued job is packed into one `bytes` value, which refers to its header by number. The
-    table only grows. Its size is bounded by the number of distinct combinations of task and options.
+    table only grows. Its size is bounded by the number of distinct combinations of task and options, and by
+    `TAGGED_HEADERS_MAX_COUNT`.
 
     The headers are numbered in the order in which they are added.
 
@@ -52,6 +57,7 @@ class HeaderTable:
         self._numbers: dict[Header, int] = {}
         self._last: tuple[Header | None, int] = None, 0
         self.renames: dict[str, tuple[str, ...]] = {}
+        self._used: set[bytes] | None = None  # see `watch_use`
 
     def note_rename(self, header: Header) -> None:
         if header.definition and (names := parse_definition(header.definition).renamed_from):
@@ -62,13 +68,32 @@ class HeaderTable:
         last, number = self._last
         if header is last:  # hashing a header costs more than the rest of inserting one job
             return number
-        if header not in self._numbers:
-            self._numbers[header] = len(self.by_number)
+        number = self._numbers.setdefault(header, len(self.by_number))
+        if number == len(self.by_number):
             self.by_number.append(header)
             self.note_rename(header)
-        number = self._numbers[header]
+        if self._used is not None:
+            self._used.add(number.to_bytes(4))
         self._last = header, number
         return number
+
+    def has_room(self, header: Header) -> bool:
+        """Return whether a header that can be shared may enter the table. Tags can have any number of values."""
+        return len(self.by_number) < TAGGED_HEADERS_MAX_COUNT or not header.carried or header in self._numbers
+
+    def watch_use(self) -> set[bytes]:
+        """Return a set that receives the prefix of each job that is packed from now on, until `clear`."""
+        self._last, self._used = (None, 0), set()
+        return self._used
+
+    def clear(self, prefixes: Iterable[bytes]) -> None:
+        """Remove the tags of the headers with these prefixes, which no job may have. The numbers do not change."""
+        self._last, self._used = (None, 0), None
+        for number in map(int.from_bytes, prefixes):
+            del self._numbers[header := self.by_number[number]]
+            # A recovery numbers the stored headers again, so they must all differ.
+            header = self.by_number[number] = header.with_carried(((AFTER_ERASURE_HEADER, f"unused {number}"),))
+            self._numbers[header] = number
 
     def header_of(self, packed: bytes) -> Header:
         """Return the header of a job that is packed into bytes. The first four bytes are the header's number."""

@@ -27,6 +27,7 @@ from ..schema.entries import (
     Done,
     Due,
     Entry,
+    Erased,
     FailedJobRemoved,
     HoldEnded,
     Imported,
@@ -74,7 +75,7 @@ RECORD_BYTES = 500
 RESULT_BYTES = 80
 """The approximate size of a job's outcome without the returned value."""
 
-_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, HoldEnded, Orphaned, Adopted, Moved, TransferStarted)
+_MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, HoldEnded, Orphaned, Adopted, Moved, TransferStarted, Erased)
 
 
 class Slack(NamedTuple):

@@ -60,6 +60,7 @@ class Scrubs:
 
     Attributes:
         is_due: Whether a scrub was requested, perhaps before a restart, and has not completed.
+        is_expected: Whether a request will follow. After a restart, the scrub is then due.
         erasures: Those of the latest request.
         start_at_ms: When the next scrub may start, or None if none is needed.
         logs: The shards and replicas whose segments have not been rewritten yet.
@@ -68,7 +69,7 @@ class Scrubs:
 
     def __init__(self) -> None:
         self.stage = ScrubStage.IDLE
-        self.is_due = False
+        self.is_due = self.is_expected = False
         self.erasures = Erasures()
         self.start_at_ms: int | None = None
         self.logs: list[ShardLog | Replica] = []
@@ -79,6 +80,7 @@ class Scrubs:
 
     def request(self, erasures: Erasures, on_done: Callable[[bool], None]) -> None:
         self.erasures, self.is_due, self.start_at_ms = erasures, True, 0
+        self.is_expected = False
         self._next.append(on_done)
 
     def deadline_ms(self) -> int | None:

@@ -16,6 +16,7 @@ from enum import Enum, auto
 from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import OVERRIDES_PAGE_COUNT
+from ..rules.erasures import Erasures
 from ..rules.validation import is_valid_override
 from ..schema.events import PeerMisbehaved
 from ..schema.members import Incarnation
@@ -41,6 +42,7 @@ class Occasion(Enum):
     BACKUP = auto()  # This node has the delayed shard, and the member may get it.
     OWNER = auto()  # The member is about to serve the delayed shard, and so to enforce the limits.
     LEAVING = auto()  # This node is leaving, and may be the last one that has some records.
+    ERASURES = auto()  # The member is about to serve a shard that may have erased jobs.
 
 
 @dataclass(slots=True)
@@ -53,6 +55,7 @@ class _Peer:
         merged_hash: The hash of the last table that this node has merged completely. Such a table has nothing new, even
             if the hashes still differ.
         differs_since_ms: Since when the member's table may have something new, or None.
+        erasures: This node's erasures when it last supplied them.
     """
 
     hash: int = 0
@@ -60,6 +63,7 @@ class _Peer:
     merged_hash: int = 0
     differs_since_ms: int | None = None
     occasions: set[Occasion] = field(default_factory=set[Occasion])
+    erasures: Erasures | None = None
 
 
 @dataclass(slots=True)
@@ -104,6 +108,9 @@ class OverrideSync:
     def supply(self, member: Member, occasion: Occasion) -> None:
         """Send the whole table to a member, unless the member has it or has already got it for this reason."""
         peer = self._peer(member.incarnation)
+        if occasion is Occasion.ERASURES and peer.erasures is not self._table.erasures:
+            peer.erasures = self._table.erasures
+            peer.occasions.discard(occasion)
         if occasion not in peer.occasions:
             peer.occasions.add(occasion)
             if peer.hash != self._table.hash:

@@ -3,6 +3,8 @@
 As with pause rules, every member stores the latest record for each limit and key, and there is no coordinator. A record
 that has expired or was reset stays as a tombstone, because a member can return with an older record after any time.
 
+The table also stores the erasures (see `api/erasure.py`), which have the form of tombstones.
+
 Unlike the pause rules, the table can be large, so no operation on one record reads the others. The records are divided
 into *buckets*. The hash of a bucket is the XOR of the hashes of its records, so one change updates it in constant time,
 and two members find their differences by comparing these hashes (see `override_sync.py`).
@@ -14,9 +16,11 @@ from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 
 from ..limits import OVERRIDES_MAX_COUNT
+from ..rules.erasures import KEY_BYTES, Erasures
 from ..rules.overrides import is_active, rank, split_name
 from ..rules.policies import pool_value
 from ..schema.constraints import PoolKey
+from ..schema.erasures import ERASURE_NAME
 from ..schema.journal import StoreOverrides
 from ..schema.overrides import BUCKET_COUNT, NO_KEY, LimitOverride
 from .renames import Renames
@@ -24,7 +28,10 @@ from .renames import Renames
 STORED_ACTIVE_MAX_COUNT = 4 * OVERRIDES_MAX_COUNT
 """The maximum number of active records. It leaves room for those of a merge, and for the copies of a renamed task."""
 BUCKET_TOMBSTONES_MAX_COUNT = 400
-"""The maximum number of tombstones in one bucket, and so about 100,000 in the table. The oldest is dropped first."""
+"""The maximum number of tombstones in one bucket, and so about 100,000 in the table. The oldest is dropped first.
+
+The table has room for as many erasures.
+"""
 EXPIRED_AT_ONCE_COUNT = 500
 """The maximum number of overrides that expire in one step."""
 
@@ -44,11 +51,12 @@ def _record_hash(override: LimitOverride) -> int:
 
 
 class _Bucket:
-    __slots__ = ("hash", "records", "tombstones")
+    __slots__ = ("erasures", "hash", "records", "tombstones")
 
     def __init__(self) -> None:
         self.records: dict[PoolKey, LimitOverride] = {}
         self.tombstones: dict[PoolKey, LimitOverride] = {}
+        self.erasures: dict[PoolKey, LimitOverride] = {}  # apart, so that no number of resets displaces one
         self.hash = 0
 
 
@@ -65,6 +73,7 @@ class Overrides:
             dict is updated in place, so callers may keep it.
         hash: A hash of all records, including the tombstones; 0 if there are none.
         changed: The keys of the overrides that have begun, changed or ended. The reader clears it.
+        erasures: The erasures. The object is replaced when they change, so any thread may read it.
     """
 
     def __init__(self, renames: Renames | None = None) -> None:
@@ -74,6 +83,7 @@ class Overrides:
         self.of_keys: dict[str, dict[bytes, LimitOverride]] = {}
         self.active_count = self.hash = 0
         self.changed: dict[PoolKey, None] = {}
+        self.erasures, self._new_erasures = Erasures(), list[tuple[bytes, int]]()
         self._expiries: list[tuple[int, PoolKey]] = []  # a heap, which may include replaced overrides
         self._unwritten: dict[PoolKey, LimitOverride] = {}  # the records that the journal lacks
         self._dropped_count = 0  # the dropped tombstones that the journal still has
@@ -145,6 +155,8 @@ class Overrides:
                 task, rest = split_name(override.name)
                 for other in self._renames.other_names(task):
                     self._store(replace(override, name=other + rest), wall_ms)
+        if self._new_erasures:
+            self.erasures, self._new_erasures = self.erasures.adding(self._new_erasures), []
 
     def copy_to_other_names(self, wall_ms: int) -> None:
         """Apply the current renames to the stored records."""
@@ -170,6 +182,7 @@ class Overrides:
 
     def _remove(self, bucket: _Bucket, key: PoolKey) -> None:
         bucket.tombstones.pop(key, None)
+        bucket.erasures.pop(key, None)
         self._unwritten.pop(key, None)
         if (removed := bucket.records.pop(key, None)) is not None:
             self._toggle_hash(bucket, removed)
@@ -180,8 +193,11 @@ class Overrides:
         self.hash ^= value
 
     def _add_tombstone(self, bucket: _Bucket, key: PoolKey) -> None:
-        tombstones = bucket.tombstones
-        tombstones[key] = bucket.records[key]
+        record = bucket.records[key]
+        if is_erasure := record.name == ERASURE_NAME and record.is_reset and len(record.key) == KEY_BYTES:
+            self._new_erasures.append((record.key, record.at_ms))
+        tombstones = bucket.erasures if is_erasure else bucket.tombstones
+        tombstones[key] = record
         if len(tombstones) > BUCKET_TOMBSTONES_MAX_COUNT:
             # Every member drops the same one, so their hashes stay equal.
             self._remove(bucket, min(tombstones, key=lambda other: (tombstones[other].at_ms, other)))

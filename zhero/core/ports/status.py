@@ -12,6 +12,7 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..rounds import Rounds
 from ..rules.definitions import parse_definition
+from ..rules.erasures import Erasures
 from ..rules.releases import Feature
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberInfo, ShardId, ShardName
@@ -106,6 +107,11 @@ class EngineStatus:
     def overrides(self) -> Overrides:
         """This node's table of overrides. Do not change it."""
         return self._parts.members.overrides
+
+    @property
+    def erasures(self) -> Erasures:
+        """The erasures that this node knows. Any thread may read them."""
+        return self._parts.members.overrides.erasures
 
     @property
     def losses(self) -> LossList:

@@ -10,17 +10,21 @@ Erasures are stored for good, so they contain only digests of the tags.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import field, replace
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import combinations
-from typing import NamedTuple
 
+from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.payloads import CarriedHeaders
+from ..schema.requests import Enqueue
 from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, tags_of
 
 KEY_BYTES = 17
 """The size of the key of an erasure: one byte for its kind, and a digest or a job id."""
+CLOCKS_APART_MAX_MS = 86_400_000
+"""For how long after an erasure the matching jobs get the header. No member's clock may be further behind."""
 _TAGS, _JOB = b"t", b"j"
 _TIME_MAX_LENGTH = 19
 
@@ -35,16 +39,22 @@ def key_of_job(job: JobId) -> bytes:
     return _JOB + job.to_bytes(KEY_BYTES - 1)
 
 
+def keys_matching(carried: CarriedHeaders) -> list[bytes]:
+    """Return the keys of all erasures by tags that would match a job with these headers."""
+    return _keys_of_subsets(tags_of(carried)[:TAGS_MAX_COUNT])
+
+
 @lru_cache(maxsize=4_096)
-def _keys_matching(tags: Tags) -> list[bytes]:
+def _keys_of_subsets(tags: Tags) -> list[bytes]:
     return [key_of_tags(part) for count in range(1, len(tags) + 1) for part in combinations(tags, count)]
 
 
-class Erasures(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Erasures:
     """The time of the latest erasure for each key. An instance never changes, so any thread may read it."""
 
-    by_tags: dict[bytes, int] = {}
-    by_job: dict[JobId, int] = {}
+    by_tags: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    by_job: dict[JobId, int] = field(default_factory=dict[JobId, int])
 
     def __bool__(self) -> bool:
         return bool(self.by_tags or self.by_job)
@@ -64,7 +74,7 @@ class Erasures(NamedTuple):
         """Return the time of the latest erasure that matches the tags among these headers, or 0."""
         if not (self.by_tags and carried):
             return 0
-        return max([self.by_tags.get(key, 0) for key in _keys_matching(tags_of(carried)[:TAGS_MAX_COUNT])], default=0)
+        return max([self.by_tags.get(key, 0) for key in keys_matching(carried)], default=0)
 
     def removes(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> bool:
         """Return whether a job is erased.
@@ -73,8 +83,32 @@ class Erasures(NamedTuple):
             carried: The job's carried headers, or at least its labels.
             enqueued_at_ms: When the job was enqueued, on the wall clock.
         """
+        return self.time_of(job, carried, enqueued_at_ms) > 0
+
+    def time_of(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> int:
+        """Like `removes`, but return the time of the erasure, or 0."""
         at_ms = max(self.latest_of_tags(carried), self.by_job.get(job, 0))
-        return at_ms > 0 and at_ms >= enqueued_at_ms and at_ms > spared_until_ms(carried)
+        return at_ms if at_ms and at_ms >= enqueued_at_ms and at_ms > spared_until_ms(carried) else 0
+
+    def spare(self, call: Enqueue, wall_ms: int) -> Enqueue:
+        """Return a call whose jobs these erasures do not remove, whichever clock judges them."""
+        own = [] if call.merged is None else call.merged.carried
+        by_job = [self.by_job.get(job, 0) for job, _ in call.jobs] if call.keyed else []
+        at_ms = max([*map(self.latest_of_tags, own or [call.carried]), *by_job])
+        if not is_recent(at_ms, wall_ms):
+            return call
+        merged = call.merged and replace(call.merged, carried=[spared(carried, at_ms) for carried in own])
+        return replace(call, carried=spared(call.carried, at_ms), merged=merged)
+
+
+def is_recent(at_ms: int, wall_ms: int) -> bool:
+    """Return whether a new job that an erasure with this time matches needs `spared`."""
+    return at_ms > 0 and wall_ms <= at_ms + CLOCKS_APART_MAX_MS
+
+
+def spared(carried: CarriedHeaders, at_ms: int) -> CarriedHeaders:
+    """Return the headers of a job that follows the erasures up to this time."""
+    return (*[header for header in carried if header[0] != AFTER_ERASURE_HEADER], (AFTER_ERASURE_HEADER, str(at_ms)))
 
 
 def spared_until_ms(carried: CarriedHeaders) -> int:

@@ -30,9 +30,11 @@ class Feature(Enum):
 
     COLUMNS = "one header for jobs with different keys or carried headers"
     EQUAL_KEYS = "one key for all equal values"
+    ERASURES = "an erasure"
     FULL_TASKS = "a worker that takes no further jobs of a task"
     JOBS_IN_LINE = "the order between plain jobs and jobs with custom ids"
     MAILBOXES = "a job's mailbox"
+    RESCHEDULING = "a change of a job's time or priority"
     STEP_RECORDS = "version 2 of the step record"
     TAGS = "a tag, or a filter by tags or by exact arguments"
     WITNESSES = "a backup that stores the records of an intake"

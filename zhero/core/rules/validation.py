@@ -53,6 +53,7 @@ from ..schema.entries import (
     Delivered,
     Done,
     Entry,
+    Erased,
     Imported,
     MarkedFailed,
     Put,
@@ -339,7 +340,7 @@ def is_valid_entry(entry: Entry) -> bool:
             return _is_timestamp(entry.at_ms) and entry.log_id >= 0 and all(map(is_valid_letter, entry.letters))
         case Assigned():
             return not entry.limiter_states or _is_valid_use_of_limits(entry)
-        case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
+        case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted() | Erased():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
             return entry.offset >= 0 and entry.offset + len(entry.state) <= STEP_RECORD_MAX_BYTES

@@ -9,6 +9,8 @@ CarriedHeaders = tuple[tuple[str, str], ...]
 """Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
 INTERNAL_HEADER_PREFIX = "zhero-"
 """The prefix of the names of the carried headers that zhero itself uses."""
+TAG_PREFIX = f"{INTERNAL_HEADER_PREFIX}tag-"
+"""The start of the name of a carried header that is a tag."""
 CARRY_HEADER = "zhero-carry"
 """The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
 DEPTH_HEADER = "zhero-depth"
@@ -35,8 +37,9 @@ def carried_size(carried: CarriedHeaders) -> int:
 
 
 def internal_headers(carried: CarriedHeaders) -> CarriedHeaders:
-    """Return the headers that zhero itself uses."""
-    return tuple([header for header in carried if header[0].startswith(INTERNAL_HEADER_PREFIX)])
+    """Return the headers that zhero itself uses. Tags are the application's."""
+    internal = [header for header in carried if header[0].startswith(INTERNAL_HEADER_PREFIX)]
+    return tuple([header for header in internal if not header[0].startswith(TAG_PREFIX)])
 
 
 def depth_of(carried: CarriedHeaders) -> int:

@@ -4,13 +4,11 @@ Each tag is a carried header, so every format that stores a job stores its tags.
 together with the one that protects it from earlier erasures (see `rules/erasures.py`).
 """
 
-from .payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders
+from .payloads import INTERNAL_HEADER_PREFIX, TAG_PREFIX, CarriedHeaders
 
 Tags = tuple[tuple[str, str], ...]
 """Names and values, sorted by name."""
 
-TAG_PREFIX = f"{INTERNAL_HEADER_PREFIX}tag-"
-"""The start of the name of a carried header that is a tag."""
 AFTER_ERASURE_HEADER = f"{INTERNAL_HEADER_PREFIX}after-erasure"
 """The header with the time of the latest erasure that would match a job, but that preceded its enqueue."""
 TAGS_MAX_COUNT = 8
@@ -28,6 +26,11 @@ def tags_of(carried: CarriedHeaders) -> Tags:
 def tag_headers(tags: Tags) -> CarriedHeaders:
     """Return the carried headers that store these tags."""
     return tuple([(TAG_PREFIX + name, value) for name, value in tags])
+
+
+def are_labels(carried: CarriedHeaders) -> bool:
+    """Return whether a job has no other headers than its labels. Many jobs can then share one `Header`."""
+    return all(name.startswith(_LABEL_PREFIXES) for name, _ in carried)
 
 
 def labels_of(carried: CarriedHeaders) -> CarriedHeaders:

@@ -86,7 +86,7 @@ class Scheduler:
             self.skipped,
             codec.calendar,
         )
-        self.dynamic = DynamicScheduler(self._specs, self._paused, effects, codec, self._wall_ms)
+        self.dynamic = DynamicScheduler(self._specs, self._paused, effects, codec, self._wall_ms, members.overrides)
 
     def set_cluster_name(self, name: str) -> None:
         self._cron.cluster_name = name

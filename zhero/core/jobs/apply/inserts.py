@@ -2,6 +2,7 @@
 
 from collections.abc import Collection
 from dataclasses import replace
+from itertools import cycle
 
 from ...limits import UNPACKED_BYTES
 from ...schema.cleanups import inherits_turn
@@ -36,19 +37,27 @@ def close_batch(shard: ShardParts) -> None:
 
 
 def _insert(shard: ShardParts, entry: Put) -> None:
-    header, due_at_ms = entry.header, entry.due_at_ms
+    header = entry.header
     if entry.log_id:
         shard.lineage.record_put(entry, entry.position or shard.last_index)
     # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
     is_large = entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES
-    if header.is_unshared or entry.columns or entry.mailbox.size or is_large:
-        _insert_records(shard, entry)
-        return
-    prefix = shard.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
+    table, headers = shard.jobs.headers, [header] if entry.columns is None else entry.headers()
+    if entry.mailbox.size or is_large or any(it.is_unshared or not table.has_room(it) for it in headers):
+        _insert_records(shard, entry, headers if entry.columns else headers * len(entry.jobs))
+    else:
+        _insert_packed(shard, entry, headers)
+
+
+def _insert_packed(shard: ShardParts, entry: Put, headers: list[Header]) -> None:
+    """Store the jobs of `entry` as bytes. `headers` has one header for all of them, or one for each."""
+    header, due_at_ms = entry.header, entry.due_at_ms
+    times = entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
+    prefixes = [shard.jobs.headers.intern(it).to_bytes(4) + times for it in headers]
     table = shard.jobs.delayed if due_at_ms else shard.jobs.ready
     new = dict(entry.jobs)
     _require_new(shard, entry, new)
-    for job, params in entry.jobs:
+    for (job, params), prefix in zip(entry.jobs, cycle(prefixes)):
         table[job] = prefix + params
     if shard.jobs.external_ids is not None:
         shard.jobs.external_ids.add(entry.jobs)
@@ -61,10 +70,11 @@ def _insert(shard: ShardParts, entry: Put) -> None:
     if due_at_ms:
         shard.queue.enqueue_delayed(due_at_ms, jobs)
     else:
-        shard.queue.enqueue_ready(header, jobs)
+        own_headers = None if entry.columns is None else dict(zip(jobs, headers, strict=True))
+        shard.queue.enqueue_ready(header, jobs, own_headers=own_headers)
 
 
-def _insert_records(shard: ShardParts, entry: Put) -> None:
+def _insert_records(shard: ShardParts, entry: Put, headers: list[Header]) -> None:
     """Insert the jobs of `entry` into the shard, and create a `JobRecord` for each job.
 
     Use this function if the jobs have options that no other enqueue call shares.
@@ -72,7 +82,7 @@ def _insert_records(shard: ShardParts, entry: Put) -> None:
     # Other jobs are stored as bytes that refer to the shard's table of headers. That table never shrinks, so a
     # header that is used only once must not be added to it.
     at_ms, due_at_ms, jobs = entry.at_ms, entry.due_at_ms, [job for job, _ in entry.jobs]
-    state, headers = queued_state(entry.header, due_at_ms), entry.headers()
+    state = queued_state(entry.header, due_at_ms)
     _require_new(shard, entry, dict.fromkeys(jobs))
     for row, ((job, params), header) in enumerate(zip(entry.jobs, headers, strict=True)):
         record = JobRecord(job, header, params, at_ms, state)

@@ -69,6 +69,8 @@ def import_chunk(shard: ShardParts, chunk: Chunk) -> None:
         shard.restores.merge(chunk.restores)
     shard.jobs.keyed.update(chunk.keyed)
     shard.results.merge(chunk)
+    if shard.on_import is not None:
+        shard.on_import(chunk)
     shard.queue.prune_if_needed()
 
 

@@ -1,10 +1,12 @@
 """The attributes of a `Shard` that log entries change."""
 
+from collections.abc import Callable
 from typing import Protocol
 
 from ...dynamic_schedules.rows import ScheduleIndex
 from ...schema.entries import Put
 from ...schema.ids import JobId
+from ...schema.records import Chunk
 from ...schema.versions import Version
 from ..endings import Endings
 from ..queue import JobQueue, QueuedShard
@@ -22,6 +24,8 @@ class ShardParts(QueuedShard, Protocol):
     restores: RestoreTable
     moved_jobs: list[JobId]
     open_batch: list[Put]
+    has_erased: bool
+    on_import: Callable[[Chunk], None] | None
 
     @property
     def version(self) -> Version: ...

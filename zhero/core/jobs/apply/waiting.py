@@ -1,8 +1,8 @@
-"""The log entries that change a job which no worker has: a waiting, held or failed job."""
+"""The log entries that change a job which no worker has: a waiting, held, failed or finished job."""
 
 from itertools import groupby
 
-from ...schema.entries import Due, FailedJobRemoved, HoldEnded, Replaced, Revived
+from ...schema.entries import Due, Erased, FailedJobRemoved, HoldEnded, Replaced, Revived
 from ...schema.ids import NO_JOB
 from ...schema.records import JobRecord
 from ...schema.values import JobState
@@ -60,6 +60,9 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
     record = shard.jobs.ensure_record(job)
     # The job is queued again only when this entry is committed. No later job may overtake it meanwhile.
     shard.queue.withdraw(record, keeps_position=not due_at_ms)
+    if entry.is_rescheduled:
+        _reschedule(shard, record, entry)
+        return
     shard.jobs.bytes -= record.size
     record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
     record.forget_suspension()
@@ -76,6 +79,16 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
     if entry.spent or entry.removed:
         clear_mailbox(shard, record, entry)
     close_batch(shard)
+
+
+def _reschedule(shard: ShardParts, record: JobRecord, entry: Replaced) -> None:
+    if shard.jobs.is_retrying(record.job):  # In a record of zhero 0.3.0, only the due time may show that.
+        record.has_turn = True
+    # The versions make a merge prefer this copy. A merge takes a header only together with the arguments.
+    record.due_at_ms, record.progress_version = entry.due_at_ms, shard.version
+    if entry.header is not None:
+        record.header, record.params_version = entry.header, shard.version
+    _queue_by_due_time(shard, record)
 
 
 def _queue_by_due_time(shard: ShardParts, record: JobRecord) -> None:
@@ -128,3 +141,11 @@ def apply_failed_job_removed(shard: ShardParts, entry: FailedJobRemoved) -> None
         # A merge in parts brings a failed job without its result. The next job must still get another internal id.
         shard.results.add_custom_id(record.job, record.ended_at_ms)
         shard.results.free_id(record.job, record.header.call_id, record.ended_at_ms)
+
+
+def apply_erased(shard: ShardParts, entry: Erased) -> None:
+    shard.has_erased = True
+    for job in entry.jobs:
+        if shard.results.outcome(job) is not None:
+            shard.results.drop(job)
+            shard.results.add_tombstone(job, entry.at_ms)  # A repeated call must not enqueue the job again.

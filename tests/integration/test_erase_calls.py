@@ -1,0 +1,91 @@
+"""What `erase` selects, and what becomes of the jobs around the erased ones."""
+
+import asyncio
+
+import pytest
+
+import zhero
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.anyio
+ACME = {"tenant": "acme"}
+events = []
+
+
+@zhero.task
+async def note(text: str) -> str:
+    events.append(text)
+    return text
+
+
+@zhero.task
+async def waiter(text: str) -> None:
+    try:
+        await zhero.sleep("1h")
+    finally:
+        events.append("cleanup")
+
+
+@zhero.task
+async def parent(depth: int, tenant: str | None = None) -> None:
+    await note.invoke(f"level {depth}")
+    child = waiter.options(tags={"tenant": tenant}) if tenant else waiter
+    await (parent.invoke(depth - 1) if depth else child.invoke("leaf"))
+
+
+@zhero.task
+async def chain() -> None:
+    await chain.enqueue()
+    events.append("link")
+
+
+@pytest.fixture
+async def node():
+    events.clear()
+    async with zhero.Node([note, waiter, parent, chain]) as node:
+        yield node
+
+
+async def wait_for_leaf(node):
+    while not any(view.is_suspended for view in (await node.all_jobs(waiter)).values()):
+        await asyncio.sleep(0.01)
+
+
+async def everything(node):
+    return [*(await node.all_jobs()).values(), *(await node.failed_jobs()).values(), *await node.history()]
+
+
+async def test_job_is_erased_with_its_descendants(node):
+    job = await parent.options(id="import-1").enqueue(1)
+    other = await note.enqueue("other")
+    await other.result(timeout=10)
+    await wait_for_leaf(node)
+    assert await node.erase("import-1") == zhero.ErasureReport(3)
+    assert [view.id for view in await everything(node)] == [other.id]
+    with pytest.raises(zhero.ZheroError):
+        await job.result(timeout=10)
+
+
+async def test_parent_with_other_tags_gets_a_cancellation(node):
+    job = await parent.options(tags={"tenant": "other"}).enqueue(0, "acme")
+    await wait_for_leaf(node)
+    assert (await node.erase(tags=ACME)).cancelled == 1
+    with pytest.raises(zhero.JobFailed, match="JobCancelled"):
+        await job.result(timeout=10)
+
+
+async def test_jobs_that_keep_enqueueing_come_to_an_end(node):
+    await chain.options(tags=ACME).enqueue()
+    await node.plan("tick", note, frequency="10ms", params={"text": "tick"}, tags=ACME)
+    await until(lambda: {"link", "tick"} <= {*events})
+    assert not (await node.erase(tags=ACME)).silent
+    assert (await everything(node), await node.plans()) == ([], [])
+    assert await (await note.options(tags=ACME).enqueue("later")).result(timeout=10) == "later"
+
+
+@pytest.mark.parametrize("arguments", [{}, {"tags": {}}, {"job_id": "x", "tags": ACME}, {"tags": {"tenant": 7}}])
+async def test_unclear_filter_is_refused(node, arguments):
+    job = await note.options(run_in="1h", tags=ACME).enqueue("kept")
+    with pytest.raises(zhero.ParamsInvalid):
+        await node.erase(**arguments)
+    assert (await job.view()).stage == "scheduled"

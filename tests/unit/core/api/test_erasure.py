@@ -1,0 +1,142 @@
+"""An erasure removes the jobs that precede it from every copy, and no other job."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.jobs import store
+from zhero.core.rules.erasures import key_of_job, key_of_tags
+from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs, ErasureState
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Enqueue, Refusal
+from zhero.core.schema.tags import tag_headers
+
+ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
+HOUR_MS = 3_600_000
+
+
+def put(peer: Peer, tags, count=1, delay_ms=HOUR_MS, extra=()) -> list:
+    jobs = [(peer.cluster.new_id(), NO_PARAMS) for _ in range(count)]
+    return peer.ask_and_wait(Enqueue("t", jobs, delay_ms=delay_ms, carried=(*tag_headers(tags), *extra))).jobs
+
+
+def erase(peer: Peer, key=None) -> ErasureState:
+    call = EraseJobs([key or key_of_tags(ACME)], peer.ask_and_wait(EraseJobs()).wall_ms + 1)
+    for _ in range(100):
+        if not (state := peer.ask_and_wait(call)).scrubbing:
+            return state
+        peer.cluster.run(50)
+    raise AssertionError(state)
+
+
+def shards(cluster: Cluster) -> list:
+    statuses = [peer.engine.status for name, peer in cluster.peers.items() if "before" not in name]
+    return [copy.shard for status in statuses for copy in (*status.shards, *dict(status.replicas).values())]
+
+
+def stored(cluster: Cluster) -> set:
+    return {job for it in shards(cluster) for job in (*it.live(), *it.dead, *it.results.with_outcomes())}
+
+
+def has_tag(cluster: Cluster) -> bool:
+    return any(tag_headers(ACME)[0] in it.carried for shard in shards(cluster) for it in shard.jobs.headers.by_number)
+
+
+def test_waiting_running_and_finished_jobs_leave_every_copy():
+    cluster = form_cluster("a", "b", "c", disks=True)
+    a, b, c = cluster.peers.values()
+    finished, kept = put(b, ACME, 3, 0), put(b, ACME_2, 2, 0) + put(c, ACME_2) + put(c, (("user", "acme"),))
+    cluster.run(100)
+    for peer in (a, b, c):
+        peer.run_duration_ms = HOUR_MS
+    unfinished = put(b, ACME, 2, 0) + put(c, (*ACME, ("user", "7")), 300) + put(a, ACME, extra=(("trace", "1"),))
+    assert stored(cluster) == {*finished, *unfinished, *kept}
+    state = erase(c)
+    assert (state.count, state.unreachable) == (len(unfinished), [])
+    assert stored(cluster) == {*kept}
+    assert not has_tag(cluster)
+    assert not any(peer.engine._parts.worker.assignments.in_flight for peer in (a, b, c))
+
+
+def test_one_job_is_erased_by_its_id():
+    cluster = form_cluster("a", "b")
+    first, second = put(cluster.peers["b"], (), 2)
+    assert erase(cluster.peers["a"], key_of_job(first)).count == 1
+    assert stored(cluster) == {second}
+
+
+def test_later_job_stays_although_its_node_has_a_slow_clock():
+    cluster = form_cluster("a", "b")
+    a, b = cluster.peers.values()
+    b.do(lambda now_ms: b.engine.process.set_wall_clock_offset(HOUR_MS, now_ms))
+    put(a, ACME)
+    assert erase(a).count == 1
+    later = put(a, ACME)
+    erase(a, key_of_tags(ACME_2))  # This sweeps again.
+    assert stored(cluster) == {*later}
+
+
+def test_node_that_returns_with_its_journal_runs_no_erased_job():
+    cluster = form_cluster("a", "b", "c", disks=True)
+    a, b, c = cluster.peers.values()
+    cluster.cut("c", "a")
+    cluster.cut("c", "b")
+    for peer in (a, b, c):
+        peer.run_duration_ms = HOUR_MS
+    c.ask(Enqueue("t", [(only_there := cluster.new_id(), NO_PARAMS)], carried=tag_headers(ACME)))
+    cluster.run(10)
+    cluster.kill("c")
+    cluster.heal()
+    cluster.until(lambda: a.member_names == b.member_names == ["a", "b"], 60_000)
+    assert erase(a).unreachable == ["c"]
+    cluster.restart("c", "a").define(T)
+    cluster.run(10_000)
+    assert not cluster.runs_of([only_there])
+    assert not stored(cluster)
+    assert not has_tag(cluster)
+
+
+def test_other_side_of_a_partition_loses_only_its_earlier_jobs():
+    cluster = form_cluster("a", "b", disks=True)
+    a, b = cluster.peers.values()
+    put(b, ACME)
+    cluster.cut("a", "b")
+    cluster.until(lambda: (a.member_names, b.member_names) == (["a"], ["b"]), 60_000)
+    cluster.run(10_000)
+    put(b, ACME)
+    assert erase(a).unreachable == ["b"]
+    later = put(b, ACME)
+    cluster.heal()
+    cluster.run(60_000)
+    assert stored(cluster) == {*later}
+
+
+def test_jobs_are_refused_only_while_their_erasure_is_in_progress():
+    cluster = form_cluster("a", "b")
+    a, b = cluster.peers.values()
+    a.ask_and_wait(EraseJobs([key_of_tags(ACME)], a.clock_ms, refuses_jobs=True))
+    refused = b.ask_and_wait(Enqueue("t", [(cluster.new_id(), NO_PARAMS)], carried=tag_headers(ACME)))
+    assert refused.reason is Refusal.QUEUE_FULL
+    assert put(b, ACME_2)
+    cluster.run(REFUSAL_MS)
+    assert put(b, ACME)
+
+
+def test_erasure_is_refused_beside_the_previous_release():
+    cluster = form_cluster("a")
+    cluster.start("old", "a", version="0.5.0").define(T)
+    cluster.until(lambda: "old" in cluster.peers["a"].member_names)
+    assert cluster.peers["a"].ask_and_wait(EraseJobs()).reason is Refusal.NOT_UPGRADED
+
+
+@pytest.mark.parametrize("call", [EraseJobs([b"short"], 1), EraseJobs([key_of_tags(ACME)], -1)], ids=["key", "time"])
+def test_invalid_erasure_is_refused(call):
+    assert form_cluster("a").peers["a"].ask_and_wait(call).reason is Refusal.PARAMS_INVALID
+
+
+def test_tagged_jobs_are_packed_until_the_table_of_headers_is_full(monkeypatch):
+    monkeypatch.setattr(store, "TAGGED_HEADERS_MAX_COUNT", 2)
+    peer = form_cluster("a").peers["a"]
+    jobs = [job for name in "xyzx" for job in put(peer, (("tenant", name),))]
+    assert [job in peer.engine.status.shards.delayed.shard.jobs.delayed for job in jobs] == [True, True, False, True]

@@ -1,0 +1,109 @@
+"""Find the jobs, results and headers of a shard that erasures remove (see `rules/erasures.py`)."""
+
+from collections.abc import Iterator
+from itertools import batched
+
+from ..dynamic_schedules.records import ScheduleCodec
+from ..rules.erasures import Erasures, spared_until_ms
+from ..schema.ids import JobId
+from ..schema.records import Chunk, JobRecord, StoredResult
+from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.values import Header
+from .shard import Shard
+
+PACKED_COUNT = 20_000
+"""The number of packed jobs that are examined in one iteration of the event loop."""
+RECORDS_COUNT = 2_000
+"""The same for records, results and headers."""
+
+
+class Matcher:
+    """Applies erasures to the jobs of one node.
+
+    Args:
+        offset_ms: The node's wall clock minus its engine clock.
+    """
+
+    def __init__(self, erasures: Erasures, offset_ms: int, schedules: ScheduleCodec) -> None:
+        self._schedules = schedules
+        self._erasures = erasures
+        self._offset_ms = offset_ms
+
+    def time_of(self, record: JobRecord) -> int:
+        """Return the time of the erasure that removes a job, or 0. A workflow or a broadcast takes its parts along."""
+        step, enqueued_at_ms = record.header.step, record.enqueued_at_ms + self._offset_ms
+        if record.header.task == SCHEDULE_TASK and self.may_match(record.header):
+            # Each run replaces the row, so the time that counts is that of the schedule's definition.
+            request = self._schedules.decode(record.params, enqueued_at_ms)
+            enqueued_at_ms = enqueued_at_ms if request is None else request.record.definition.version
+        if step is None:
+            return self._erasures.time_of(record.parent or record.job, record.header.carried, enqueued_at_ms)
+        return max(
+            self._erasures.time_of(job, record.header.carried, enqueued_at_ms) for job in (record.job, step.flow)
+        )
+
+    def may_match(self, header: Header) -> bool:
+        return bool(header.carried) and self._erasures.latest_of_tags(header.carried) > spared_until_ms(header.carried)
+
+    def _removes_result(self, result: StoredResult) -> bool:
+        return self._erasures.removes(result.job, result.labels, result.at_ms - result.age_ms + self._offset_ms)
+
+    def touches(self, chunk: Chunk) -> bool:
+        """Return whether a chunk has an erased job or result."""
+        if any(map(self.time_of, (*chunk.records, *chunk.dead))) or any(map(self._removes_result, chunk.results)):
+            return True
+        headers = {number.to_bytes(4): header for number, header in enumerate(chunk.headers)}
+        prefixes, by_job = {key for key, header in headers.items() if self.may_match(header)}, self._erasures.by_job
+        return bool(prefixes or by_job) and any(
+            self._erasures.removes(job, headers[packed[:4]].carried, int.from_bytes(packed[4:10]) + self._offset_ms)
+            for job, packed in (*chunk.ready, *chunk.delayed)
+            if packed[:4] in prefixes or job in by_job
+        )
+
+    # Each of the following generators yields whenever the event loop must run. The shard may change meanwhile.
+
+    def _prefixes(self, shard: Shard, found: set[bytes]) -> Iterator[list[JobId]]:
+        for numbers in batched(range(len(headers := shard.jobs.headers.by_number)), RECORDS_COUNT, strict=False):
+            found.update([number.to_bytes(4) for number in numbers if self.may_match(headers[number])])
+            yield []
+
+    def candidates(self, shard: Shard) -> Iterator[list[JobId]]:
+        """Yield the unfinished and failed jobs that may be erased. `time_of` decides."""
+        store, prefixes = shard.jobs, set[bytes]()
+        yield from self._prefixes(shard, prefixes)
+        packed = [*store.ready, *store.delayed] if prefixes else []
+        recorded = [*store.recorded_jobs(), *store.dead]
+        # Running jobs go first, because they can enqueue further jobs.
+        for jobs in batched(dict.fromkeys([*recorded, *self._erasures.by_job]), RECORDS_COUNT, strict=False):
+            yield [job for job in jobs if (record := store.find_record(job)) is not None and self.time_of(record)]
+        for first in range(0, len(packed), PACKED_COUNT):
+            ready, delayed = store.ready, store.delayed
+            yield [  # A job that is no longer packed has got a record, or has finished.
+                job
+                for job in packed[first : first + PACKED_COUNT]
+                if (data := ready.get(job) or delayed.get(job)) is None or data[:4] in prefixes
+            ]
+
+    def results(self, shard: Shard) -> Iterator[list[JobId]]:
+        """Yield the finished jobs whose stored outcomes are erased."""
+        store = shard.results
+        for jobs in batched(store.with_outcomes(), RECORDS_COUNT, strict=False):
+            sources = [(job, source) for job in jobs if (source := store.source_of(job)) is not None]
+            yield [
+                job for job, (labels, at_ms) in sources if self._erasures.removes(job, labels, at_ms + self._offset_ms)
+            ]
+
+    def clear_headers(self, shard: Shard) -> Iterator[list[JobId]]:
+        """Remove the erased tags from the shard's table of headers, unless a job still has them."""
+        store, unused = shard.jobs, set[bytes]()
+        yield from self._prefixes(shard, unused)
+        if not unused:
+            return
+        used, jobs = store.headers.watch_use(), [*store.ready, *store.delayed]
+        used.update([packed[:4] for packed in store.in_flight_jobs.values()])
+        for first in range(0, len(jobs), PACKED_COUNT):
+            ready, delayed, in_flight = store.ready, store.delayed, store.in_flight_jobs
+            part = jobs[first : first + PACKED_COUNT]
+            used.update([(ready.get(job) or delayed.get(job) or in_flight.get(job, b""))[:4] for job in part])
+            yield []
+        store.headers.clear(unused - used)
