@@ -15,12 +15,16 @@ from ..jobs.shard import Shard
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..rules.erasures import Erasures
+from ..schema.ids import JobId
 from ..schema.journal import CompactSegment
 from ..schema.records import Chunk
 from .compaction import Compaction
 
-PART_BYTES = 256 * 1024
-"""The approximate size of the jobs, and that of the results, that one write of a scrub copies."""
+PART_BYTES = 32 * 1024
+"""The approximate size of the jobs or results that one write of a scrub copies.
+
+A larger part would have enough objects to trigger the garbage collector, and in the end a full pass.
+"""
 RETRY_MIN_MS, RETRY_MAX_MS = 1_000, 60_000
 """The pause before a failed scrub is repeated. It doubles after each failure, because a scrub copies every job."""
 
@@ -38,21 +42,31 @@ class SegmentScrub:
         compaction.begin_rewrite(shard)
         self._shard = shard
         self._first_chunk = compaction.next_chunk
-        self._finished_jobs = shard.results.jobs()
-        self._finished_jobs.reverse()
-        self._has_begun = False
+        self._has_begun = self._has_all_jobs = False
+        self._finished_jobs: list[JobId] | None = None  # Listed once the jobs are copied, and taken from the end.
+
+    @property
+    def part_bytes(self) -> int:
+        """The size of the next part. Each write also lists all failed jobs, which must not be most of the work."""
+        return PART_BYTES + 20 * len(self._shard.dead)
 
     def add_results(self, chunk: Chunk) -> None:
         """Add the next part of the stored results to those of a compaction."""
-        size, included = 0, {result.job for result in chunk.results}
-        while self._finished_jobs and size < PART_BYTES:
+        if not self._has_all_jobs:
+            return
+        if self._finished_jobs is None:
+            self._finished_jobs = self._shard.results.jobs()
+            self._finished_jobs.reverse()
+        size, max_bytes, included = 0, self.part_bytes, {result.job for result in chunk.results}
+        while self._finished_jobs and size < max_bytes:
             if (job := self._finished_jobs.pop()) not in included:
-                size += 100 + self._shard.results.export(job, chunk)
+                size += max(self._shard.results.export(job, chunk), 10)  # It may have expired.
 
     def mark(self, step: CompactSegment) -> None:
         """Record in a compaction whether it is the first or the last one of the rewrite."""
         step.begins_scrub, self._has_begun = not self._has_begun, True
-        step.ends_scrub = not self._finished_jobs and step.first_needed_chunk >= self._first_chunk
+        self._has_all_jobs = step.first_needed_chunk >= self._first_chunk
+        step.ends_scrub = self._finished_jobs == []
 
 
 class Scrubs:

@@ -33,7 +33,6 @@ def stored_bytes(peer: Peer) -> bytes:
 
 
 def test_scrub_removes_cancelled_jobs_from_all_segments_and_keeps_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.journal.writer.PART_BYTES", 1_000)
     monkeypatch.setattr("zhero.core.journal.scrub.PART_BYTES", 1_000)
     cluster = form_cluster("a", "b", run_duration_ms=1, disks=True)
     a, b = cluster.peers.values()
