@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import sqlite3
+import sys
 import threading
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
@@ -11,8 +12,10 @@ import pytest
 
 import zhero
 from tests.support.markers import files_with
+from tests.support.power_failure import SyncedDisk
 from tests.support.waiting import PATIENCE_S, until
 from zhero.core.rules.erasures import Erasures
+from zhero.runtime.journal.journal import Journal
 
 pytestmark = pytest.mark.anyio
 
@@ -109,6 +112,44 @@ async def test_scrub_leaves_no_bytes_of_removed_jobs_and_keeps_the_others(tmp_pa
 async def all_are_unknown(node: zhero.Node, jobs: list[zhero.Job]) -> bool:
     views = await asyncio.gather(*[node.job(job.id) for job in jobs], return_exceptions=True)
     return all(isinstance(view, zhero.JobNotFound) for view in views)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+async def test_power_failure_during_a_scrub_loses_no_job_and_after_it_restores_no_bytes(tmp_path, monkeypatch):
+    root, accepted, moments = tmp_path / "data", [], []
+    monkeypatch.setattr("zhero.core.journal.scrub.PART_BYTES", 1)
+
+    def cut_power_after(method):
+        def call(journal, *arguments):
+            result = method(journal, *arguments)
+            moments.append(({*accepted}, disk.cut_power()))
+            return result
+
+        return call
+
+    def enqueue(text: str) -> str:
+        return node.enqueue_sync(waits, {"text": text}).id
+
+    with closing(SyncedDisk(monkeypatch)) as disk:
+        async with new_node(root, durability="auto") as node:
+            accepted += [job.id for job in await waits.enqueue_many([{"text": "other"}] * 300)]
+            assert await scrub(node)
+            for size in SIZES:
+                assert await node.cancel(await asyncio.to_thread(enqueue, text_of(size)))
+            with monkeypatch.context() as patch:
+                for name in ("_sync_files", "between_writes", "purge"):
+                    patch.setattr(Journal, name, cut_power_after(getattr(Journal, name)))
+                scrubbing = asyncio.create_task(scrub(node))
+                while not scrubbing.done():
+                    accepted.append(await asyncio.to_thread(enqueue, text_of(SIZES[len(accepted) % 3], "other")))
+            assert scrubbing.result()
+        for jobs, image in moments:
+            disk.reboot(image, root)
+            is_clean = not files_with(MARKER, root)
+            async with new_node(root, durability="auto") as node:
+                assert jobs <= set(await node.all_jobs()) <= set(accepted)
+            assert not [*root.glob("*/damaged-*")]
+        assert is_clean
 
 
 async def test_scrub_deletes_the_outdated_journal_of_its_node_and_names_the_other_old_ones(tmp_path, caplog):

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.markers import files_with
 from tests.support.waiting import PATIENCE_S
 from zhero.core.jobs.lineage import intake_log_id
 from zhero.core.limits import Limits
@@ -288,3 +289,27 @@ def test_sealed_file_stays_until_the_journal_has_its_jobs(callers):
     callers.journal.between_writes(lambda: writer.remove_stored(includes_current=True)).result(PATIENCE_S)
     callers.journal.between_writes(callers.journal.purge).result(PATIENCE_S)
     assert inspect_journal(callers.killed_copy()).jobs == 2
+
+
+@pytest.mark.parametrize("is_spare", [False, True])
+def test_sealed_file_is_not_kept_for_reuse(callers, is_spare):
+    writer = callers.journal.intake
+    writer.syncs = True
+
+    def store(job, params):
+        assert callers.accept(job, params)
+        callers.read()
+        callers.cluster.until(lambda: callers.intake.stored_serial == callers.intake.taken_serial)
+
+    def remove_stored():
+        callers.journal.between_writes(lambda: writer.remove_stored(includes_current=True)).result(PATIENCE_S)
+
+    store(1, NO_PARAMS)
+    remove_stored()
+    store(2, b"secret")  # This record goes to the first spare file.
+    if is_spare:
+        remove_stored()
+    assert files_with("secret", callers.folder)
+    callers.journal.between_writes(writer.seal).result(PATIENCE_S)
+    remove_stored()
+    assert not files_with("secret", callers.folder)
