@@ -14,6 +14,7 @@ from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.batch_calls import ITEM
 from ..units import Duration
 from .batch_definition import BatchDefinition
+from .batch_limits import permit_task_of
 from .batch_options import BATCH_OPTION_NAMES, parse_batch_options
 from .definition import TaskDefinition
 from .function_task import FunctionTask
@@ -24,6 +25,7 @@ from .middleware import MiddlewareLike
 from .options import Executor, ParsedOptions, normalize_options
 from .redefinition import replace_redefined_task
 from .task import OPTIONS, Async, Task
+from .template import definition_of
 from .unique import Unique
 
 T = TypeVar("T")
@@ -77,12 +79,20 @@ class BatchTask(FunctionTask[..., [T], C_co, R_co], Generic[T, R_co, C_co, D_co]
         return ({ITEM: item} for item in items)
 
 
+def call_permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
+    """Return the internal task of each batch task with `call_limits`, by name."""
+    batches = [definition for definition in map(definition_of, tasks) if isinstance(definition, BatchDefinition)]
+    internal = [permit_task_of(item.spec, item.call_limits) for item in batches if item.call_limits]
+    return {item.name: item for item in internal}
+
+
 class BatchDecorator:
     """Turn a function that takes a list into a task whose jobs have one item each.
 
     The function receives the items of up to `size` jobs, at the latest `wait` after the first of them is due. It
     returns one value for each item, or None for all. An exception in that list fails one job, and a raised one fails
-    all. The other options are those of `zhero.task`, and apply to each job. `docs/reference/batches.md` has the rules.
+    all. The rate limits in `call_limits` count calls. The other options are those of `zhero.task`, and apply to each
+    job. `docs/reference/batches.md` has the rules.
 
     Example:
         ```python
@@ -128,6 +138,7 @@ class BatchDecorator:
         size: int = 100,
         wait: Duration = 1,
         key: str | Callable[[Any], object] | None = None,
+        call_limits: Collection[Limit] = (),
         # generated: batch option keywords
         name: str = ...,
         description: str = ...,

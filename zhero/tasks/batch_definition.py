@@ -15,9 +15,11 @@ from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid, Signal, TaskInvalid
 from ..runtime.execution.batch_calls import CALLED_ITEMS, ITEM, refuse_in_batch
 from ..runtime.execution.batch_results import ItemResults
+from ..runtime.execution.batches import COLLECTED_MAX_COUNT
 from ..runtime.execution.handlers import BatchHandler, Handler
 from ..runtime.execution.results import Raised, result_from_exception
 from ..runtime.execution.step_scope import with_step_scope
+from .batch_limits import check_call_limits, limits_for_executor
 from .batch_options import BatchOptions
 from .definition import TaskDefinition
 from .dependencies import Dependencies
@@ -34,6 +36,7 @@ class BatchDefinition(TaskDefinition):
 
     def __init__(self, options: ParsedOptions, batch: BatchOptions, function: Callable[..., Any], label: str) -> None:
         self._key = batch.key
+        self.call_limits = batch.call_limits
         try:
             self._call_signature = Signature(function)
             self._items_name = self._find_items_parameter()
@@ -41,8 +44,11 @@ class BatchDefinition(TaskDefinition):
             raise TaskInvalid(f"{label}: {error}") from None
         sensitive = tuple([ITEM if name == self._items_name else name for name in options.spec.sensitive])
         spec = replace(options.spec, sensitive=sensitive, batch_size=batch.size, batch_wait_ms=batch.wait_ms)
+        if batch.call_limits:  # With a key, many incomplete calls collect items at once.
+            spec = replace(spec, batch_waiting_count=max(2 * batch.size, COLLECTED_MAX_COUNT if batch.key else 0))
         super().__init__(replace(options, spec=spec), function, function, label)
         self._check_key(label)
+        check_call_limits(batch.call_limits, self.options.spec, label)
         for limit in self._without_order(spec).limits:
             if 0 < limit.running < batch.size:
                 LOG.warning(
@@ -183,7 +189,8 @@ class BatchDefinition(TaskDefinition):
         return [item() if isinstance(item, type) and issubclass(item, BaseException) else item for item in values]
 
     def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
-        batch = BatchHandler(None if self._key is None else self._key_of)
+        limits = limits_for_executor(self.name, self.call_limits, api) if self.call_limits else None
+        batch = BatchHandler(None if self._key is None else self._key_of, limits)
         return replace(super().handler(task, api, middleware), batch=batch)
 
     def _key_of(self, argument: bytes) -> Hashable:

@@ -6,7 +6,9 @@ from typing import Any, NamedTuple
 from ..core.schema.batching import BATCH_SIZE_MAX, BATCH_WAIT_MAX_MS
 from ..errors import TaskInvalid
 from . import times
+from .batch_limits import parse_call_limits
 from .functions import is_coroutine_function
+from .limits import Limit
 from .task import Task
 
 _SCHEDULE = "a scheduled run has no item: enqueue the items from a periodic task"
@@ -21,11 +23,12 @@ REFUSED_OPTIONS = {
 
 
 class BatchOptions(NamedTuple):
-    """The parsed options `size`, `wait` and `key`."""
+    """The parsed options `size`, `wait`, `key` and `call_limits`."""
 
     size: int
     wait_ms: int
     key: str | Callable[[Any], object] | None
+    call_limits: tuple[Limit, ...]
 
 
 def _parse_size(value: object) -> int:
@@ -52,6 +55,7 @@ _PARSERS: dict[str, tuple[Callable[[object], Any], object]] = {
     "size": (_parse_size, 100),
     "wait": (_parse_wait, 1),
     "key": (_parse_key, None),
+    "call_limits": (parse_call_limits, ()),
 }
 BATCH_OPTION_NAMES = tuple(_PARSERS)
 

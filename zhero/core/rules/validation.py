@@ -288,6 +288,7 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         and 0 <= spec.version <= VERSION_MAX
         and 0 <= spec.batch_size <= BATCH_SIZE_MAX
         and 0 <= spec.batch_wait_ms <= BATCH_WAIT_MAX_MS
+        and 0 <= spec.batch_waiting_count <= 2 * BATCH_SIZE_MAX
         and len(spec.renamed_to) <= NAME_MAX_LENGTH
         and len(spec.shape) <= SHAPE_MAX_BYTES
     )

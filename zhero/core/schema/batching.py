@@ -5,8 +5,11 @@ An item is an ordinary job everywhere except in flow control: a call uses one sl
 
 from typing import NamedTuple
 
+from .stored_as_jobs import TAKE_TASK_PREFIX
+
 BATCH_SIZE_MAX = 10_000
 BATCH_WAIT_MAX_MS = 86_400_000
+_CALLS_SUFFIX = "(calls)"  # The name of a limit has no parentheses.
 
 
 class Batching(NamedTuple):
@@ -34,6 +37,15 @@ class Batching(NamedTuple):
     def received_at(self, now_ms: int) -> Batching:
         """Return a copy with the times on the clock of a worker that receives the job from another node now."""
         return self._replace(due_at_ms=self.due_at_ms + now_ms - self.assigned_at_ms, assigned_at_ms=now_ms)
+
+
+def call_permit_task(task: str) -> str:
+    """Return the internal task whose jobs are the permit requests for the calls of a task with `call_limits`."""
+    return f"{TAKE_TASK_PREFIX}{task}{_CALLS_SUFFIX}"
+
+
+def is_call_permit_task(task: str) -> bool:
+    return task.startswith(TAKE_TASK_PREFIX) and task.endswith(_CALLS_SUFFIX)
 
 
 def slots_for(item_count: int, size: int) -> int:

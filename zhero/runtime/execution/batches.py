@@ -1,26 +1,33 @@
 """Collect the jobs of batch tasks into calls (`batch_calls.py`), and queue each call for a slot.
 
-    collecting ---> queued ---> running
+    collecting ---> (waiting for a permit) ---> queued ---> running
 
 A call collects items without a slot. It is queued when it is full or its first item has waited long enough, and accepts
 further items until it is full or begins. Items share a call only if they have the same task, slot pool, context and
-key. A job without `Run.batching` gets a call of its own.
+key. A job without `Run.batching` gets a call of its own. `batch_permits.py` holds the calls of a task with
+`call_limits`.
 """
 
 import asyncio
 import itertools
+import math
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import replace
+from typing import cast
 
 from ...core.rules.policies import Policies, limits_of
 from ...core.schema.batching import Batching, slots_for
 from ...core.schema.ids import JobId
-from ...core.schema.values import Failure, Run
+from ...core.schema.timestamps import earliest
+from ...core.schema.values import Failure, Run, expired_report, interrupted_report
 from .batch_calls import BatchRun, argument_of, shared_context
-from .handlers import BatchHandler
+from .batch_permits import CallPermits
+from .handlers import BatchHandler, CallLimits, Handler
+from .reports import Reports
 from .results import Raised, result_from_exception
-from .slots import SlotPools
+from .slots import SlotPools, Slots
 
 CALL_MAX_BYTES = 32 * 1024 * 1024
 """A call counts as full once its arguments have this size."""
@@ -33,6 +40,12 @@ The items of a backlog are overdue when they arrive, and would otherwise start i
 """
 LINGERING_MAX_COUNT = 100
 """How many calls of one task wait for the items of a backlog at once. Slots are idle while they do."""
+EXPIRY_INTERVAL_MS = 100
+"""The shortest time between two searches for the expired items of calls that need a permit."""
+RENEWAL_MAX_S = 5.0
+"""How long a slot is kept for a call whose permit became outdated while it waited for that slot."""
+LAST_PERMIT_S = 0.5
+"""How long a stopping node waits for a permit if its limits allow no second one before the deadline."""
 
 
 class _Group:
@@ -41,15 +54,21 @@ class _Group:
     Attributes:
         due_at_ms: When the first item has waited long enough.
         latest_at_ms: Until when a backlog may delay the call.
+        needs_permit: Whether the task has `call_limits`. Only then are the following attributes kept up to date.
+        priority: The highest priority of an item.
+        expires_at_ms: When each item that expires does so.
     """
 
-    __slots__ = ("call", "due_at_ms", "full_count", "key", "latest_at_ms")
+    __slots__ = ("call", "due_at_ms", "expires_at_ms", "full_count", "key", "latest_at_ms", "needs_permit", "priority")
 
-    def __init__(self, key: Hashable, call: BatchRun, batching: Batching | None) -> None:
+    def __init__(self, key: Hashable, call: BatchRun, batching: Batching | None, needs_permit: bool) -> None:
         self.key = key
         self.call = call
         self.full_count = 1 if batching is None else max(1, batching.full_count)
         self.due_at_ms = self.latest_at_ms = 1 << 62
+        self.needs_permit = needs_permit
+        self.priority = call.header.priority
+        self.expires_at_ms: dict[JobId, int] = {}
 
 
 class _Task:
@@ -70,6 +89,7 @@ class Batches:
     """The calls of batch tasks in one executor. Use it only on the event loop.
 
     Args:
+        handler_for: Returns the current handler of a job's task.
         now_ms: Reads the node's clock, which a test can advance.
         wake: Notifies the driver that a capacity has changed.
 
@@ -77,9 +97,20 @@ class Batches:
         calls: The call of each item, from its arrival until it is reported as finished or is returned.
     """
 
-    def __init__(self, pools: SlotPools, now_ms: Callable[[], int], wake: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        pools: SlotPools,
+        reports: Reports,
+        handler_for: Callable[[Run], Handler | None],
+        now_ms: Callable[[], int],
+        wake: Callable[[], None],
+    ) -> None:
         self.calls: dict[JobId, BatchRun] = {}
         self._pools = pools
+        self._reports = reports
+        self._handler_for = handler_for
+        self._permits = CallPermits(self._limits_of, self._queue_permitted)
+        self._expiry_at_ms: int | None = None
         self._now_ms = now_ms
         self._wake = wake
         self._loop = asyncio.get_running_loop()
@@ -93,6 +124,8 @@ class Batches:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at_ms = 0
         self._is_stopping = False
+        self._stop_at_s = math.inf
+        self._hopeless: set[str] = set()  # the tasks that will get no further permit before the node has stopped
         self._policies: Policies = {}
 
     # --- collecting ---------------------------------------------------------------------------------------------------
@@ -119,7 +152,9 @@ class Batches:
         key = run.header.task, run.pool, run.batching and run.batching.size, context, value
         if (group := self._open.get(key)) is None:
             call = BatchRun(JobId(next(self._ids)), run, context)
-            group = self._open[key] = self._unstarted[call.job] = _Group(key, call, run.batching)
+            group = self._open[key] = self._unstarted[call.job] = _Group(
+                key, call, run.batching, self._limits_of(run) is not None
+            )
             self._collecting.setdefault(run.header.task, _Task()).groups[group] = None
         return group
 
@@ -136,6 +171,8 @@ class Batches:
                 del self._open[group.key]
                 break
         self._count_items(call, added_count)
+        if group.needs_permit:
+            self._track_for_permit(group, runs[:added_count], now_ms)
         task = self._collecting.get(call.header.task)
         if task is not None and group in task.groups:
             task.item_count += added_count
@@ -168,9 +205,16 @@ class Batches:
             self._set_timer(min(map(task.queued_at_ms, task.groups)), now_ms)
 
     def _queue(self, group: _Group) -> None:
-        if self._stop_collecting(group):
-            self._call_counts[group.call.pool] += group.call.batching is not None
-            self._pools.add([group.call])
+        if not self._stop_collecting(group):
+            return
+        call = group.call
+        if (limits := self._limits_of(call)) is None:
+            self._call_counts[call.pool] += call.batching is not None
+            self._pools.add([call])
+            return
+        self._permits.add(call, group.priority)
+        if limits.interval_s > self._stop_at_s - time.monotonic():
+            self._loop.call_later(0 if call.header.task in self._hopeless else LAST_PERMIT_S, self._give_up, call)
 
     def _stop_collecting(self, group: _Group) -> bool:
         """Remove a call from the collecting ones, and return whether it was among them."""
@@ -196,18 +240,30 @@ class Batches:
     def check(self) -> None:
         """Queue the calls that have waited long enough. Call this after the clock has jumped."""
         self._cancel_timer()
+        self._expire(self._now_ms())
         for task in [*self._collecting.values()]:
             self._limit(task, self._now_ms())
         self._wake()
 
     def deadline_ms(self) -> int | None:
-        """Return when the first item of a collecting call has waited long enough, or None. The time may have passed."""
-        return min((group.due_at_ms for task in self._collecting.values() for group in task.groups), default=None)
+        """Return when the first item of a collecting call has waited long enough, or an item expires.
 
-    def stop_waiting(self) -> None:
-        """Queue all calls now and from now on, because the node is stopping."""
-        self._is_stopping = True
+        The time may have passed. None means never.
+        """
+        due_ms = (group.due_at_ms for task in self._collecting.values() for group in task.groups)
+        return earliest(min(due_ms, default=None), self._expiry_at_ms)
+
+    def stop_waiting(self, drain_s: float = math.inf) -> None:
+        """Queue all calls now and from now on, because the node stops within `drain_s` seconds.
+
+        The items of calls that wait for a permit go back to their primary. It assigns them to this node again only if
+        they can wait neither for another node nor for the next start.
+        """
+        self._is_stopping, self._stop_at_s = True, time.monotonic() + drain_s
         self._queue_all(lambda call: True)
+        for call in self._permits.waiting_calls():
+            for run in self._take_all(call):
+                self._reports.add_returned(run)
 
     def apply_policies(self, policies: Policies) -> None:
         """Queue the calls whose limits have changed, because their items may now hold all permits."""
@@ -219,6 +275,66 @@ class Batches:
         for group in [group for task in self._collecting.values() for group in task.groups if matches(group.call)]:
             self._queue(group)
 
+    # --- permits ------------------------------------------------------------------------------------------------------
+
+    def _limits_of(self, run: Run) -> CallLimits | None:
+        """Return the limits that count the calls of a job's task, or None if it has none."""
+        handler = self._handler_for(run)
+        return None if handler is None or handler.batch is None else handler.batch.call_limits
+
+    def _track_for_permit(self, group: _Group, runs: Sequence[Run], now_ms: int) -> None:
+        """Record the priority and the expiry of new items, which share them."""
+        group.priority = max(group.priority, runs[0].header.priority)
+        if self._permits.is_waiting(group.call):
+            self._permits.add(group.call, group.priority)
+        if runs[0].expires_in_ms is not None:
+            at_ms = now_ms + runs[0].expires_in_ms
+            group.expires_at_ms.update({run.job: at_ms for run in runs})
+            self._expiry_at_ms = earliest(self._expiry_at_ms, at_ms)
+            self._set_timer(at_ms, now_ms)
+
+    def _expire(self, now_ms: int) -> None:
+        """Report the items that have expired while their call needs a permit, so that it uses none for them."""
+        if self._expiry_at_ms is not None and self._expiry_at_ms <= now_ms:
+            groups = self._unstarted.values()
+            times = [item for group in groups for item in group.expires_at_ms.items() if item[0] in group.call.items]
+            with self._pools.lock:
+                for job, at_ms in times:
+                    if at_ms <= now_ms and (run := self.take(job)) is not None:
+                        self._reports.add_finished(expired_report(run))
+            later_ms = [max(at_ms, now_ms + EXPIRY_INTERVAL_MS) for _, at_ms in times if at_ms > now_ms]
+            self._expiry_at_ms = min(later_ms, default=None)
+        if self._expiry_at_ms is not None:
+            self._set_timer(self._expiry_at_ms, now_ms)
+
+    def _give_up(self, call: BatchRun) -> None:
+        """Postpone the items of a call that is still waiting until this node has stopped, so that it need not stay."""
+        if self._permits.is_waiting(call):
+            self._hopeless.add(call.header.task)
+            delay_ms = max(0, math.ceil(1000 * (self._stop_at_s - time.monotonic())))
+            for run in self._take_all(call):
+                self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
+
+    def _queue_permitted(self, call: BatchRun) -> None:
+        self._call_counts[call.pool] += call.batching is not None
+        with self._pools.lock:
+            self._pools.add([call])
+            self._pools.by_name[call.pool].queue.rotate()  # The rate has counted the call, so it gets the next slot.
+        self._wake()
+
+    def renew_permit(self, slots: Slots) -> Awaitable[object] | None:
+        """Remove the first call of a pool if its permit is outdated. The caller holds the pools' lock.
+
+        Returns:
+            None if the call may begin. Otherwise, what to await with the slot, which the next permit then finds free.
+        """
+        call = cast("BatchRun", slots.queue[0])
+        if (request := self._permits.renew(call, self._unstarted[call.job].priority)) is None:
+            return None
+        slots.queue.popleft()
+        self._call_counts[call.pool] -= call.batching is not None
+        return asyncio.wait([request], timeout=RENEWAL_MAX_S)
+
     # --- leaving ------------------------------------------------------------------------------------------------------
 
     def begin(self, call: BatchRun) -> None:
@@ -226,6 +342,11 @@ class Batches:
         group = self._unstarted.pop(call.job)
         if self._open.get(group.key) is group:
             del self._open[group.key]
+        # A call may still have to wait for its child process, and further calls would then start together with it.
+        if self._permits.is_permitted(call) and (
+            (handler := self._handler_for(call)) is None or handler.mode != "process"
+        ):
+            self._permits.release(call)
 
     def drop(self, call: BatchRun, job: JobId) -> Run:
         """Remove one job from a call, and return its run."""
@@ -236,6 +357,7 @@ class Batches:
 
     def end(self, call: BatchRun) -> list[JobId]:
         """Forget a call that has begun, and return its jobs."""
+        self._permits.release(call)
         self._call_counts[call.pool] -= call.batching is not None
         self._count_items(call, -len(call.items))
         for job in call.items:
@@ -260,18 +382,30 @@ class Batches:
         call.size_bytes -= len(run.params)
         if not call.items:
             self.begin(call)
-            if not self._stop_collecting(group):
+            if not (self._stop_collecting(group) or self._permits.remove(call)):
                 self._pools.take(call.job)
                 self.end(call)
         return run
 
+    def _take_all(self, call: BatchRun) -> list[Run]:
+        with self._pools.lock:
+            return [run for job in [*call.items] if (run := self.take(job)) is not None]
+
     def take_surplus(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
-        """Call `SlotPools.take_surplus`, and return the items in place of each call."""
+        """Call `SlotPools.take_surplus`, and return the items in place of each call.
+
+        A permitted call stays, because its permit would be lost. The calls that wait behind it go instead.
+        """
 
         def can_return_all(job: JobId) -> bool:
-            return all(map(can_return, self._unstarted[job].call.items)) if job in self._unstarted else can_return(job)
+            if (group := self._unstarted.get(job)) is None:
+                return can_return(job)
+            return not self._permits.is_permitted(group.call) and all(map(can_return, group.call.items))
 
-        jobs: list[JobId] = []
+        with self._pools.lock:
+            queued = [run for slots in self._pools.congested for run in slots.queue if type(run) is BatchRun]
+        behind = [call for first in queued for call in self._permits.waiting_behind(first) if can_return_all(call.job)]
+        jobs = [run.job for call in behind for run in self._take_all(call)]
         for job in self._pools.take_surplus(can_return_all):
             if (group := self._unstarted.get(job)) is None:
                 jobs.append(job)
@@ -287,10 +421,16 @@ class Batches:
             for job in [job for group in self._unstarted.values() for job in group.call.items]:
                 self.take(job)
 
+    async def close(self) -> None:
+        """Wait until the permit requests are withdrawn. Call `clear` first."""
+        await self._permits.close()
+
     # --- capacity -----------------------------------------------------------------------------------------------------
 
     def set_waits_for_child(self, call: BatchRun, is_waiting: bool) -> None:
         """Record whether a call that has a slot is still waiting for its child process."""
+        if not is_waiting:
+            self._permits.release(call)
         if call.batching is not None and call.batching.has_rate and is_waiting is not (call.job in self._delayed):
             if is_waiting:
                 self._delayed[call.job] = call.pool

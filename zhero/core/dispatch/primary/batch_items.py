@@ -73,7 +73,9 @@ class BatchItems:
         task = NodeId(work[0].encode(errors="replace"))
         members = [member for member in self._member_list if work in member.eligible_work and _size_on(member, work[0])]
         members.sort(key=lambda member: (member.is_slow, rendezvous_rank(task, member.incarnation.node)))
-        return next(filter(None, (self._free_pool(member, work) for member in members)), None)
+        pools = ((member, self._free_pool(member, work)) for member in members)
+        # Calls that wait for a rate use no slot, so a free slot alone would let the collector take every item.
+        return next((pool for member, pool in pools if pool and self._room(member, pool, work[0]) > 0), None)
 
     def without_full(self, pool: SlotPool, runnable: set[WorkKey]) -> set[WorkKey]:
         """Return `runnable` without the batch tasks of which the pool's member holds as many items as it may."""
@@ -82,7 +84,10 @@ class BatchItems:
         return {work for work in runnable if work[0] not in full} if full else runnable
 
     def _room(self, member: Member, pool: SlotPool, task: str) -> int:
-        return max(HELD_MAX_COUNT, 2 * pool.slots * _size_on(member, task)) - self._held_count(member, task)
+        spec, held_count = member.specs[task], self._held_count(member, task)
+        if spec.batch_waiting_count:
+            return pool.slots * spec.batch_size + spec.batch_waiting_count - held_count
+        return max(HELD_MAX_COUNT, 2 * pool.slots * spec.batch_size) - held_count
 
     def _held_count(self, member: Member, task: str) -> int:
         return sum([log.shard.jobs.assigned_by_task.get((member.incarnation, task), 0) for log in self._shards.logs])
