@@ -6,7 +6,8 @@ from functools import cache, lru_cache
 from typing import TYPE_CHECKING
 
 from ..core.rules.erasures import Erasures
-from ..core.schema.tags import TAG_PREFIX, Tags, tag_headers, tags_of
+from ..core.schema.payloads import TAG_PREFIX
+from ..core.schema.tags import Tags, tag_headers, tags_of
 from .records import Details, Row, unpack_details
 
 if TYPE_CHECKING:
