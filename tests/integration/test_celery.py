@@ -49,6 +49,11 @@ def test_job_from_zheros_own_api_runs_the_task(shop):
     assert zhero.enqueue_sync("shop.add", {"x": 5, "y": 6}).result_sync(60) == 11
 
 
+def test_task_passes_on_its_tags(shop):
+    task_id = zhero.enqueue_sync("shop.delegate", {"x": 800}, tags={"tenant": "acme"}).result_sync(60)
+    assert shop.finished(shop.app.AsyncResult(task_id)).tags == {"tenant": "acme"}
+
+
 def test_pause_by_argument_holds_only_the_matching_task(shop):
     hub = zhero.get_hub()
     hub.pause_sync("shop.add", {"x": 700})

@@ -192,6 +192,26 @@ assert ship.get_result(stored).return_value == "first"
     run(project, PRELUDE + program)
 
 
+def test_django_tasks_inherit_tags(project):
+    program = """
+import zhero
+from django.db import transaction
+@task
+def inner():
+    return zhero.current().tags
+@task
+def outer():
+    with transaction.atomic():
+        deferred = inner.enqueue()
+    return [deferred.id, inner.enqueue().id]
+ids = hub.enqueue_sync("__main__.outer", tags={"tenant": "acme"}).result_sync(30)
+ids = ids if isinstance(ids, list) else ids["value"]
+for job in ids:
+    assert ended(inner.get_result(job)).return_value == {"tenant": "acme"}
+"""
+    run(project, PRELUDE + program)
+
+
 def test_options_for_an_unknown_task_are_refused(project):
     with (project / "settings.py").open("a") as settings:
         settings.write('TASKS["default"]["OPTIONS"]["TASKS"]["shop.tasks.flakey"] = {"retries": 1}\n')

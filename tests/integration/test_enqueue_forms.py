@@ -125,6 +125,7 @@ OPTIONS = {
     "queue": ("mail", lambda sent: sent.queue == "mail"),
     "expires": (HOUR, lambda sent: sent.expires_ms == 3_600_000),
     "headers": ({"tenant": "acme"}, lambda sent: ("tenant", "acme") in sent.carried),
+    "tags": ({"tenant": "acme"}, lambda sent: ("zhero-tag-tenant", "acme") in sent.carried),
     "extra": (True, lambda sent: sent.is_extra),
     "enqueue_on_commit": (True, lambda sent: True),  # `test_django_transactions.py` has its effect.
 }

@@ -114,6 +114,17 @@ def wait_until_empty(engine):
     until_sync(lambda: not column(engine, "id"))
 
 
+def test_row_has_the_tags_of_its_job_and_of_the_writing_job(outbox, transaction):
+    @zhero.task
+    def order() -> str:
+        with transaction() as session:
+            return outbox.enqueue(session, ship.options(tags={"user": "7"}, run_in="1h"), 1)
+
+    with running(order) as node:
+        job_id = order.options(tags={"tenant": "acme"}).enqueue_sync().result_sync(60)
+        assert [*until_sync(lambda: node.all_jobs_sync(tags={"tenant": "acme", "user": "7"}))] == [job_id]
+
+
 def test_writer_relays_its_committed_rows(outbox, engine, transaction):
     outbox_tasks.clear()
     with running() as node:

@@ -1,8 +1,11 @@
 """Tags on real nodes: who inherits them, and which are refused."""
 
 import asyncio
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from contextvars import Context
 from typing import Any
 
 import pytest
@@ -54,6 +57,32 @@ async def test_jobs_that_a_job_enqueues_inherit_its_tags():
         assert await (await own_tags.enqueue()).result(PATIENCE_S) == {}
         waiting = await own_tags.options(tags=ACME).options(tags={"user": "7"}, run_in="1h").enqueue()
         assert (await waiting.view()).tags == (await node.all_jobs())[waiting.id].tags == tags
+
+
+async def test_thread_without_the_context_inherits_only_from_the_job_that_it_works_for():
+    ids, threads, has_ended = dict[str, str](), list[threading.Thread](), threading.Event()
+
+    def enqueue(name: str) -> None:
+        if name == "late":
+            has_ended.wait(PATIENCE_S)
+        ids[name] = own_tags.enqueue_sync().id
+
+    @zhero.task
+    def fan_out() -> None:
+        pool.submit(enqueue, "pool").result()
+        for name in "thread", "late":
+            threads.append(threading.Thread(target=enqueue, args=[name], context=Context()))
+            threads[-1].start()
+        threads[0].join()
+
+    with ThreadPoolExecutor(1) as pool:
+        async with zhero.Node([own_tags, fan_out]) as node:
+            await (await fan_out.options(tags=ACME).enqueue()).result(PATIENCE_S)
+            has_ended.set()
+            await asyncio.to_thread(threads[1].join)
+            await asyncio.wrap_future(pool.submit(enqueue, "outside"))
+            tags = {name: await node.result(job, PATIENCE_S) for name, job in ids.items()}
+    assert tags == {"pool": ACME, "thread": ACME, "late": {}, "outside": {}}
 
 
 async def test_jobs_that_the_cluster_derives_inherit_tags():

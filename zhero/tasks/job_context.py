@@ -10,10 +10,13 @@ from functools import lru_cache
 from typing import Any
 
 from ..core.schema.payloads import CARRY_HEADER, context_headers
+from ..core.schema.tags import labels_of
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, Snooze
+from ..runtime.execution.batch_calls import JOBS
 from ..runtime.execution.children.carried import CarriedContext, found_variables, locate_variable
 from ..runtime.execution.context import RUNNING
+from ..runtime.execution.lost_context import watch_threads
 from .job_options import JobOptions
 from .middleware import (
     Call,
@@ -70,7 +73,8 @@ class InheritedContext(Middleware):
 def only_with_context(call: Call, middleware: Iterable[MiddlewareLike]) -> Call:
     """Return a function that snoozes a job unless this process sets all its `Carry` variables.
 
-    The job does not fail, because a deploy may be about to replace this node with one that has the middleware.
+    The job does not fail, because a deploy may be about to replace this node with one that has the middleware. The
+    function also lets the threads of a job with tags pass them on.
     """
     known = {variable.name for variable in carried_variables(middleware)}
 
@@ -79,6 +83,10 @@ def only_with_context(call: Call, middleware: Iterable[MiddlewareLike]) -> Call:
             for name in dict(header.carried).get(CARRY_HEADER, "").splitlines():
                 if name not in known and all(source.name != name for source in found_variables):
                     raise Snooze(_report_missing(header.task, name), run_in=MISSING_CARRY_RETRY_S)
+            if labels_of(header.carried):
+                watch_threads()
+        if JOBS in params and running is not None and running.tags:  # The call of a batch task has no labels.
+            watch_threads()
         return call(params)
 
     return run

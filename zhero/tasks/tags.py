@@ -1,13 +1,11 @@
-"""The caller's part of tags: parsing them, and finding those that new jobs inherit."""
+"""The caller's part of tags: parsing them, and combining them with those that new jobs inherit."""
 
 from collections.abc import Mapping
 from typing import cast
 
-from ..concurrency.thread_context import has_context_of_pool
 from ..core.rules.tags import check_tags
 from ..core.schema.tags import Tags
 from ..errors import ParamsInvalid
-from ..runtime.execution.context import RUNNING
 
 
 def parse_tags(value: object, base: Tags = ()) -> Tags:
@@ -27,12 +25,6 @@ def parse_tags(value: object, base: Tags = ()) -> Tags:
     if problem := check_tags(tags):
         raise ParamsInvalid(f"tags: {problem}")
     return tags
-
-
-def inherited_tags() -> Tags:
-    """Return the tags of the job whose code is calling, if any."""
-    running = RUNNING.get(None)
-    return () if running is None or has_context_of_pool() else running.tags
 
 
 def with_inherited(tags: Tags, inherited: Tags) -> Tags:

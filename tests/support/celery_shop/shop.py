@@ -48,6 +48,11 @@ def add(x, y=0):
 
 
 @task
+def delegate(x):
+    return add.delay(x).id
+
+
+@task
 def total(numbers):
     note("total", numbers)
     return sum(numbers)

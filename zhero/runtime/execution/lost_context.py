@@ -1,7 +1,8 @@
 """Recognize a thread that works for a job without having the job's context.
 
-A step in such a thread would look like a call from outside any job, and would run again in every run. The standard
-library offers no hook at which a thread gets its work, so two of its methods are wrapped once a program has steps.
+A step in such a thread would look like a call from outside any job, and would run again in every run. A job that it
+enqueues would lack its tags. The standard library offers no hook at which a thread gets its work, so two of its methods
+are wrapped once a program has steps, or runs a job with tags.
 """
 
 import concurrent.futures
@@ -10,13 +11,24 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...concurrency.thread_context import has_context_of_pool
-from .context import CURRENT_STEP
+from ...core.schema.tags import Tags
+from .context import CURRENT_STEP, RUNNING
 from .step_scope import SCOPE, StepScope
 
+
+class _Inherited(NamedTuple):
+    """The tags of the job that a thread works for. With a `scope`, they apply only until the job's function ends."""
+
+    tags: Tags = ()
+    scope: StepScope | None = None
+
+
+_NO_TAGS = _Inherited()
 _WORKS_FOR: ContextVar[StepScope | None] = ContextVar("zhero_works_for", default=None)
+_INHERITED: ContextVar[_Inherited] = ContextVar("zhero_inherited", default=_NO_TAGS)
 _IS_SUBMITTING: ContextVar[bool] = ContextVar("zhero_is_submitting", default=False)
 
 
@@ -40,6 +52,18 @@ def lost_scope() -> StepScope | None:
     return None if scope is None or scope.main is None else scope
 
 
+def calling_tags() -> Tags:
+    """Return the tags of the job whose code is calling, in whichever thread."""
+    return _inherited().tags
+
+
+def _inherited() -> _Inherited:
+    if (running := RUNNING.get(None)) is not None and not has_context_of_pool():
+        return _Inherited(running.tags, SCOPE.get(None)) if running.tags else _NO_TAGS
+    inherited = _INHERITED.get()
+    return _NO_TAGS if inherited.scope is not None and inherited.scope.main is None else inherited
+
+
 @functools.cache
 def watch_threads() -> None:
     """Mark the work that the code of a job passes to a `Thread` or a `ThreadPoolExecutor` from now on."""
@@ -52,9 +76,12 @@ def watch_threads() -> None:
 def _marking_start(start: Callable[[threading.Thread], None]) -> Callable[[threading.Thread], None]:
     @functools.wraps(start)
     def start_marked(self: threading.Thread) -> None:
-        # The thread of an executor also works for others.
-        if (scope := calling_scope()) is not None and not _IS_SUBMITTING.get():
-            vars(self)["run"] = functools.partial(_call_for, scope, self.run)
+        if not _IS_SUBMITTING.get():  # The thread of an executor also works for others.
+            # A thread that outlives its job may go on to work for other tenants, so it needs an end for the tags.
+            scope, inherited = calling_scope(), _inherited()
+            inherited = _NO_TAGS if inherited.scope is None else inherited
+            if scope is not None or inherited.tags:
+                vars(self)["run"] = functools.partial(_call_for, scope, inherited, self.run)
         start(self)
 
     return start_marked
@@ -63,15 +90,18 @@ def _marking_start(start: Callable[[threading.Thread], None]) -> Callable[[threa
 def _marking_submit(submit: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(submit)
     def submit_marked(self: object, function: Any, /, *args: Any, **kwargs: Any) -> object:
+        scope, inherited = calling_scope(), _inherited()
         # A subclass may send the function to another interpreter.
-        if (scope := calling_scope()) is None or type(self).__module__ == "concurrent.futures.interpreter":
+        if (scope is None and not inherited.tags) or type(self).__module__ == "concurrent.futures.interpreter":
             return submit(self, function, *args, **kwargs)
         with _IS_SUBMITTING.set(True):
-            return submit(self, _call_for, scope, function, *args, **kwargs)
+            return submit(self, _call_for, scope, inherited._replace(scope=None), function, *args, **kwargs)
 
     return submit_marked
 
 
-def _call_for(scope: StepScope, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with _WORKS_FOR.set(scope):
+def _call_for(
+    scope: StepScope | None, inherited: _Inherited, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    with _WORKS_FOR.set(scope), _INHERITED.set(inherited):
         return function(*args, **kwargs)
