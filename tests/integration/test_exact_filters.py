@@ -145,7 +145,8 @@ async def test_pause_by_tags_survives_a_restart_and_an_export(tmp_path):
 async def test_unusable_filters_are_refused(node):
     for action in node.cancel_waiting, node.retry_failed, node.discard_failed, node.pause:
         for given in (
-            *[{"tags": {}}, {"params": {}}, {"name": ""}, {"tags": {"tenant": ""}}, {"tags": {"tenant": None}}],
+            *[{"name": mail, "tags": {}}, {"name": mail, "params": {}}, {"name": mail, "params": []}],
+            *[{"name": ""}, {"tags": {"tenant": ""}}, {"tags": {"tenant": None}}],
             *[{"params": "customer=7"}, {"name": mail, "params": {"costumer": 7}}, {"params": {"password": "x"}}],
             *[{"name": render, "params": {"pin": "1234"}}, {"name": mail, "params": {"customer": "seven"}}],
         ):

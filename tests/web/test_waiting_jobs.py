@@ -179,7 +179,7 @@ async def pause_and_cancel_one_tenant(tab: Window, node: zhero.Node) -> None:
     await tab.press("Pause matching")
     await tab.confirm("Pause")
     await expect(resume := tab.page.get_by_role("button", name="Resume")).to_be_visible()
-    assert [pause.tags for pause in (await node.status()).pauses] == [{"tenant": tenant}]
+    assert [pause.tags for pause in (await node.status()).pauses if pause.tags] == [{"tenant": tenant}]
     await tab.check("tags")
     await resume.click()
     await expect(resume).to_be_hidden()

@@ -64,7 +64,8 @@ class Parser(argparse.ArgumentParser):
             command.error("--ignore needs --check")
         if getattr(args, "task_filter", None) is not None:
             args.name = args.task_filter
-        if len(dict(tags := getattr(args, "tags", ()))) < len(tags):
+        tags: list[tuple[str, str]] = getattr(args, "tags", [])
+        if len(dict(tags)) < len(tags):
             command.error("--tag is given twice with one name, but a job has only one value for each tag")
         counts = Counter[str](name for name, _ in getattr(args, "params", ()))
         for name in [name for name, count in counts.items() if count > 1]:

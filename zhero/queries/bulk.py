@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 
 from ..channel import Channel
@@ -16,7 +16,7 @@ CONCURRENT_COUNT = 100
 def refuse_empty_filters(kind: str, **filters: object) -> None:
     for argument, value in filters.items():
         # An unset variable must not select every job, and every error contains a space.
-        if (isinstance(value, str) and not value.strip()) or value == {}:
+        if (isinstance(value, str) and not value.strip()) or (isinstance(value, Mapping) and not value):
             raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all {kind} jobs")
 
 

@@ -3,9 +3,9 @@
 A filter is converted by the task's signature. If the caller does not have the task, a member that has it does this.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from ..channel import channel_of
 from ..codec.sensitive import sensitive_values
@@ -50,8 +50,7 @@ class Filter(NamedTuple):
 
     def without_params(self) -> Selector:
         """Validate the filter, and convert all of it but the arguments, or raise `ParamsInvalid`."""
-        given: object = self.params
-        if given and not (isinstance(given, Mapping) and all(isinstance(name, str) for name in self.params or ())):
+        if self.params is not None and not _has_names(self.params):
             raise ParamsInvalid(
                 "`params` or `where`: pass a dict from argument names to values, such as {'customer': 7}"
             )
@@ -63,6 +62,10 @@ class Filter(NamedTuple):
         if self.task is not None and not task:
             raise ParamsInvalid("`name` is empty: pass a task, or omit it to select the jobs of all tasks")
         return Selector(task, queue, () if self.tags is None else parse_tags(self.tags))
+
+
+def _has_names(params: object) -> bool:
+    return isinstance(params, Mapping) and all(isinstance(name, str) for name in cast("Iterable[object]", params))
 
 
 async def select(hub: HubBase, given: Filter) -> Selector:
@@ -104,9 +107,12 @@ def pause_filter(given: Filter, where: Mapping[str, Any] | None) -> Filter:
     """Return the filter of `pause` or `resume`, whose `where` is another name for `params`."""
     if where is not None and given.params is not None:
         raise ParamsInvalid("`where` is another name for `params`: pass only one of them")
-    given = given if where is None else given._replace(params=where)
-    given.without_params()  # The caller uses the name of the queue before the pause.
-    return given
+    result = given if where is None else given._replace(params=where)
+    result.without_params()  # The caller uses the name of the queue before the pause.
+    for name, value in ("tags", given.tags), ("params", given.params):
+        if value is not None and not value:  # An unset variable must not pause every tenant.
+            raise ParamsInvalid(f"`{name}` is empty: pass a filter, or omit it")
+    return result
 
 
 async def set_pause(
@@ -119,8 +125,6 @@ async def set_pause(
         for_ms: The length of the pause, or 0 for no end.
     """
     (task, queue, tags, _, _), where = given.without_params(), given.params or {}
-    if given.tags is not None and not tags:  # An unset variable must not pause every tenant.
-        raise ParamsInvalid("`tags` is empty: pass a filter, or omit it")
     if not (task or queue or tags or where):
         raise ParamsInvalid("pass a task, `queue`, `tags` or `params`")
     selection = await _convert(hub, given.task, where, "" if is_resume else "a pause")

@@ -67,7 +67,7 @@ def format_where(task: str, where: bytes) -> str:
 
 
 def _format_filters(queue: str | None, tags: dict[str, str], where: dict[str, Any]) -> str:
-    parts = [queue and f"queue {queue}", tags and f"tags {_format_params(tags)}", _format_params(where)]
+    parts = [queue and f"queue {queue}", f"tags {_format_params(tags)}" if tags else "", _format_params(where)]
     return "; ".join([part for part in parts if part])
 
 

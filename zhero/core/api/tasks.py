@@ -127,9 +127,11 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        tasks = pauses.partly_paused
-        self._shards.set_paused(self._is_job_paused if tasks else None, tasks)
         active = {(item.task, item.where): item for item in pauses.active}
+        # The shards examine every ready job of these tasks again, which a pause of a whole task or queue does not need.
+        if _with_filters(active) != _with_filters(self._paused):
+            tasks = pauses.partly_paused
+            self._shards.set_paused(self._is_job_paused if tasks else None, tasks)
         lifted = [key for key in self._paused if key not in active]
         if self._ownership.is_local:
             self._scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
@@ -197,6 +199,10 @@ class TaskTables:
             if task not in self._missing:
                 self._effects.emit(TaskMissing(task, count))
         self._missing = set(missing)
+
+
+def _with_filters(rules: dict[tuple[str, bytes], Pause]) -> set[tuple[str, bytes, tuple[str, ...]]]:
+    return {(rule.task, rule.where, rule.defaults) for rule in rules.values() if rule.where != NO_PARAMS}
 
 
 def current_policies(member_list: MemberList, previous: Policies, codec: Codec) -> dict[str, TaskPolicy]:

@@ -3,6 +3,8 @@
 Nothing is recorded for these answers. They are derived from the queues when someone asks, so they cost a job nothing.
 """
 
+from collections.abc import Sequence
+
 from ..dispatch.primary.host_limits import HostLimits
 from ..dispatch.primary.unique import newer_duplicate
 from ..jobs.shard import Shard
@@ -17,7 +19,7 @@ from ..schema.members import MemberState
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.selectors import selector_of
 from ..schema.stored_as_jobs import TAKE_TASK_PREFIX
-from ..schema.values import Header, JobState, WorkKey
+from ..schema.values import Header, JobState, Pause, WorkKey
 from ..schema.waits import LimitUsage, Wait
 
 
@@ -72,7 +74,7 @@ class WaitExplainer:
     def _pause(self, shard: Shard, work: WorkKey, header: Header, params: bytes) -> Wait | None:
         pauses = self._member_list.pauses
         partial = [*pauses.partial_rules(header, params, shard.queue.policies)]
-        rules_by_cause = {
+        rules_by_cause: dict[str, Sequence[Pause | None]] = {
             "paused": [pauses.whole_rule(work[0]), *[rule for rule in partial if not selector_of(rule).is_scoped]],
             "queue_paused": [pauses.whole_rule(QUEUE_PAUSE_PREFIX + work[2])],
             "filter_paused": partial,
