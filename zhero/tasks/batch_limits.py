@@ -21,7 +21,8 @@ from .task import Task
 
 def parse_call_limits(value: Any) -> tuple[Limit, ...]:
     """Validate the option `call_limits`. Raise `ValueError` unless it is a collection of named rate limits."""
-    if isinstance(value, str) or (isinstance(value, list | tuple) and any(map(_is_unnamed, value))):
+    is_list: bool = isinstance(value, str | list | tuple)
+    if is_list and any(map(_is_unnamed, value)):
         raise ValueError("expected a list of named rate limits, such as [zhero.Limit('provider', rate='60/min')]")
     limits = parse_shared_limits(value)
     for limit in limits:

@@ -57,6 +57,7 @@ class CallPermits:
         self._on_permitted = on_permitted
         self._lines: dict[tuple[str, str], _Line] = {}
         self._requests = BackgroundTasks("zhero-permit")
+        self._withdrawn: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         await self._requests.cancel_and_wait()
@@ -91,6 +92,10 @@ class CallPermits:
         self._update(line)
         return True
 
+    def after_withdrawals(self, callback: Callable[[], object]) -> None:
+        """Call a function once the requests that no call needs any more have sent their cancellation."""
+        asyncio.gather(*self._withdrawn, return_exceptions=True).add_done_callback(lambda _: callback())
+
     def release(self, call: BatchRun) -> None:
         """Request the next permit if `call` was the permitted one. It has started, or will not start."""
         if (line := self._line_of(call)) is not None and line.permitted is call:
@@ -109,6 +114,8 @@ class CallPermits:
     def _update(self, line: _Line) -> None:
         if line.request is not None and not line.waiting:
             line.request.cancel()
+            self._withdrawn.add(line.request)
+            line.request.add_done_callback(self._withdrawn.discard)
             line.request = None
         elif line.request is None and line.waiting and line.permitted is None:
             # The caller may be a job, to which the request does not belong. `BackgroundTasks.start` explains `Task`.

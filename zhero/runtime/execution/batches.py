@@ -45,7 +45,7 @@ EXPIRY_INTERVAL_MS = 100
 RENEWAL_MAX_S = 5.0
 """How long a slot is kept for a call whose permit became outdated while it waited for that slot."""
 LAST_PERMIT_S = 0.5
-"""How long a stopping node waits for a permit if its limits allow no second one before the deadline."""
+"""How long a stopping node waits for a permit before it gives the items of a call back."""
 
 
 class _Group:
@@ -213,8 +213,9 @@ class Batches:
             self._pools.add([call])
             return
         self._permits.add(call, group.priority)
-        if limits.interval_s > self._stop_at_s - time.monotonic():
-            self._loop.call_later(0 if call.header.task in self._hopeless else LAST_PERMIT_S, self._give_up, call)
+        if limits.interval_s > self._stop_at_s - time.monotonic():  # The node stops before a second permit comes.
+            wait_s = 0 if call.header.task in self._hopeless else LAST_PERMIT_S
+            self._loop.call_later(wait_s, self._give_back, [call], self._postpone)
 
     def _stop_collecting(self, group: _Group) -> bool:
         """Remove a call from the collecting ones, and return whether it was among them."""
@@ -256,14 +257,14 @@ class Batches:
     def stop_waiting(self, drain_s: float = math.inf) -> None:
         """Queue all calls now and from now on, because the node stops within `drain_s` seconds.
 
-        The items of calls that wait for a permit go back to their primary. It assigns them to this node again only if
+        The items of calls that get no permit soon go back to their primary. It assigns them to this node again only if
         they can wait neither for another node nor for the next start.
         """
-        self._is_stopping, self._stop_at_s = True, time.monotonic() + drain_s
+        self._is_stopping = True
         self._queue_all(lambda call: True)
-        for call in self._permits.waiting_calls():
-            for run in self._take_all(call):
-                self._reports.add_returned(run)
+        self._stop_at_s = time.monotonic() + drain_s  # only now, because another node may run these items at once
+        if calls := self._permits.waiting_calls():
+            self._loop.call_later(LAST_PERMIT_S, self._give_back, calls, self._reports.add_returned)
 
     def apply_policies(self, policies: Policies) -> None:
         """Queue the calls whose limits have changed, because their items may now hold all permits."""
@@ -307,13 +308,17 @@ class Batches:
         if self._expiry_at_ms is not None:
             self._set_timer(self._expiry_at_ms, now_ms)
 
-    def _give_up(self, call: BatchRun) -> None:
-        """Postpone the items of a call that is still waiting until this node has stopped, so that it need not stay."""
-        if self._permits.is_waiting(call):
-            self._hopeless.add(call.header.task)
-            delay_ms = max(0, math.ceil(1000 * (self._stop_at_s - time.monotonic())))
-            for run in self._take_all(call):
-                self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
+    def _give_back(self, calls: list[BatchRun], report: Callable[[Run], None]) -> None:
+        """Give back the items of those calls that still wait for a permit, because the node is stopping."""
+        runs = [run for call in calls if self._permits.is_waiting(call) for run in self._take_all(call)]
+        # The node can leave as soon as it has no jobs, and a request that it left behind would use a permit.
+        self._permits.after_withdrawals(lambda: [*map(report, runs)])
+
+    def _postpone(self, run: Run) -> None:
+        """Delay an item until this node has stopped, which would otherwise get it again and again."""
+        self._hopeless.add(run.header.task)
+        delay_ms = max(0, math.ceil(1000 * (self._stop_at_s - time.monotonic())))
+        self._reports.add_finished(replace(interrupted_report(run, has_started=False), delay_ms=delay_ms))
 
     def _queue_permitted(self, call: BatchRun) -> None:
         self._call_counts[call.pool] += call.batching is not None
