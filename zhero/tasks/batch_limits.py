@@ -4,8 +4,9 @@ Each call needs one permit request (see `permits.py`) of an internal task that h
 therefore grants them together.
 """
 
+from collections.abc import Iterable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.batching import call_permit_task
@@ -19,12 +20,11 @@ from .permits import NodePermitSource
 from .task import Task
 
 
-def parse_call_limits(value: Any) -> tuple[Limit, ...]:
+def parse_call_limits(value: object) -> tuple[Limit, ...]:
     """Validate the option `call_limits`. Raise `ValueError` unless it is a collection of named rate limits."""
-    is_list: bool = isinstance(value, str | list | tuple)
-    if is_list and any(map(_is_unnamed, value)):
+    if isinstance(value, str | list | tuple) and any(map(_is_unnamed, cast("Iterable[object]", value))):
         raise ValueError("expected a list of named rate limits, such as [zhero.Limit('provider', rate='60/min')]")
-    limits = parse_shared_limits(value)
+    limits = parse_shared_limits(cast("object", value))
     for limit in limits:
         if limit.running is not None or limit.in_order:
             raise ValueError(
