@@ -22,9 +22,9 @@ from .task import Task
 
 def parse_call_limits(value: object) -> tuple[Limit, ...]:
     """Validate the option `call_limits`. Raise `ValueError` unless it is a collection of named rate limits."""
-    if isinstance(value, str | list | tuple) and any(map(_is_unnamed, cast("Iterable[object]", value))):
+    if _has_unnamed(value):
         raise ValueError("expected a list of named rate limits, such as [zhero.Limit('provider', rate='60/min')]")
-    limits = parse_shared_limits(cast("object", value))
+    limits = parse_shared_limits(value)
     for limit in limits:
         if limit.running is not None or limit.in_order:
             raise ValueError(
@@ -36,8 +36,9 @@ def parse_call_limits(value: object) -> tuple[Limit, ...]:
     return limits
 
 
-def _is_unnamed(limit: object) -> bool:
-    return not (isinstance(limit, Limit) and limit.name)
+def _has_unnamed(value: object) -> bool:
+    items = cast("Iterable[object]", value) if isinstance(value, str | list | tuple) else ()
+    return not all(isinstance(item, Limit) and item.name for item in items)
 
 
 def check_call_limits(limits: tuple[Limit, ...], spec: TaskSpec, label: str) -> None:
