@@ -87,6 +87,25 @@ def test_waiting_job_shows_its_reason_and_the_limit_shows_its_use(node: zhero.No
     assert json.loads(cli("limits", "--json"))[0]["tasks"] == ["charge"]
 
 
+def test_reschedule_moves_a_waiting_job(node: zhero.Node, cli: Cli) -> None:
+    job = receipt.options(run_in="1h").enqueue_sync(7)
+    assert "is required" in cli("reschedule", job.id, code=2)
+    cli("reschedule", job.id, "--in", "0.1s", "--priority", "5")
+    assert job.result_sync(10) == "sent 7"
+    assert "it is succeeded" in cli("reschedule", job.id, "--in", "1h", code=1)
+
+
+def test_erase_asks_first_and_needs_a_filter(node: zhero.Node, cli: Cli) -> None:
+    ids = [receipt.options(run_in="1h", tags={"tenant": name}).enqueue_sync(7).id for name in ("acme", "acme2")]
+    assert "either an ID, or at least one --tag" in cli("erase", "--yes", code=2)
+    assert "add --yes to erase all jobs and schedules with tenant=acme" in cli("erase", "--tag", "tenant=acme", code=2)
+    assert len(rows(cli("jobs"))) == 2
+    assert "1 unfinished or failed job removed" in cli("erase", "--tag", "tenant=acme", "--yes")
+    assert [row["ID"] for row in rows(cli("jobs"))] == ids[1:]
+    cli("erase", ids[1], "--yes")
+    assert not rows(cli("jobs"))
+
+
 def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cli: Cli) -> None:
     for order in range(3):
         finished(node, order, f"SMTP rejected order {order}")

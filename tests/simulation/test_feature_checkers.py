@@ -12,14 +12,17 @@ from tests.support.patching import Patch, wrap
 from zhero.codec.dynamic_schedules import request_call
 from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
 from zhero.core.engine import Engine
+from zhero.core.jobs.erased import Matcher
 from zhero.core.jobs.lineage import Lineage
+from zhero.core.journal.writer import JournalWriter
 from zhero.core.ports.process import ProcessPort
 from zhero.core.replication.log import ShardLog
+from zhero.core.rules.erasures import Erasures
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
 from zhero.core.schema.overrides import SetLimit
 from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
-from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.values import JobState, TaskSpec
 from zhero.sim.checkers.dynamic_schedules import parse_request
 from zhero.sim.features import Feature
 from zhero.sim.scenario import DiskScenario, Scenario
@@ -73,6 +76,10 @@ def postpone_run(
     original(scheduler, log, name, now_ms, may_run=False)
 
 
+def spare_failed_jobs(original, matcher, record):
+    return 0 if record.state is JobState.DEAD else original(matcher, record)
+
+
 @dataclass(frozen=True)
 class Bug:
     """A bug, the features in which it shows, and a part of the message that must report it."""
@@ -116,6 +123,17 @@ BUGS = {
         change_calls(lambda call: ActionResult(True) if isinstance(call, SetLimit) and call.is_reset else call),
         ("overrides",),
         "is not that of the last call",
+    ),
+    "an erasure takes later jobs too": Bug(
+        wrap(
+            Erasures, "time_of", lambda original, erasures, job, carried, at_ms: original(erasures, job, carried[:1], 0)
+        ),
+        ("erasures",),
+        "no erasure has named it",
+    ),
+    "an erasure misses the failed jobs": Bug(wrap(Matcher, "time_of", spare_failed_jobs), ("erasures",), "a shard of"),
+    "an erasure leaves the journal": Bug(
+        wrap(JournalWriter, "scrub", lambda original, *args: None), ("erasures", "absences"), "the journal of"
     ),
     "a dynamic schedule gets other arguments": Bug(
         change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"

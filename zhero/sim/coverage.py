@@ -222,6 +222,8 @@ ADDED_SITUATIONS = {
         "child cancelled with its parent",
         "doubt about a child",
     ),
+    "erasures": ("job erased", "erasure with an absent member"),
+    "reschedules": ("accepted replacement",),
     "slow": ("node became slow",),
     "actions": ("job woken",),
     "steps": (

@@ -42,6 +42,8 @@ Feature = Literal[
     "messages",
     "children",
     "syncs",
+    "erasures",
+    "reschedules",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -65,6 +67,8 @@ ADDED_FEATURES: tuple[Feature, ...] = (
     "items",
     *MAIL_FEATURES,
     "syncs",
+    "erasures",
+    "reschedules",
 )
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
@@ -74,6 +78,8 @@ _SHARED_PROBABILITY = 0.5
 _MODEL_PROBABILITY = 0.5
 """The probability that a single node without a disk uses no feature, so that the model can check every step."""
 
+RESCHEDULED_TASK = "remind"
+"""The task whose jobs the feature "reschedules" changes."""
 _SHARED_LIMIT = LimitSpec("shared", running=2)
 _BY_TEXT = ("text",)
 _NOTIFY = FailureHandler("notify", ("job_id", "error"))
@@ -168,6 +174,7 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
             run_ms=(5, 200),
         ),
     ),
+    "reschedules": (SimTask(TaskSpec(RESCHEDULED_TASK), run_ms=(0, 200), ends=MIXED_ENDS, retries=1),),
     "messages": (SimTask(TaskSpec("cart"), run_ms=(0, 300), ends=_MAIL_ENDS, retries=1, uses_mail=True),),
     "children": (
         SimTask(TaskSpec("order"), run_ms=(0, 100), ends=_MAIL_ENDS, retries=1, backoff_ms=(1, 2_000), uses_mail=True),

@@ -16,9 +16,11 @@ from ..codec.values import encode
 from ..core.dynamic_schedules.records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ..core.dynamic_schedules.rules import new_record
 from ..core.limits import DURATION_MAX_MS, Limits
+from ..core.rules.erasures import key_of_job, key_of_tags
+from ..core.schema.erasures import EraseJobs, ErasureState
 from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
 from ..core.schema.overrides import NO_KEY, ListOverrides, SetLimit
-from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.payloads import NO_PARAMS, CarriedHeaders
 from ..core.schema.requests import (
     Accepted,
     Answer,
@@ -36,16 +38,18 @@ from ..core.schema.requests import (
     ListJobs,
     NewStep,
     PauseJobs,
+    RescheduleJob,
     RetryFailedJob,
     StartTask,
     StopTask,
     WakeJob,
 )
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
+from ..core.schema.tags import Tags, tag_headers
 from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import StepSpec
-from .environment.calendar import next_cron_time
-from .features import ADDED_FEATURES, FEATURE_TASKS, Feature
+from .environment.calendar import SKEW_MAX_MS, next_cron_time
+from .features import ADDED_FEATURES, FEATURE_TASKS, RESCHEDULED_TASK, Feature
 from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, QUEUES, SimTask
 
 CRASH_DELAY_MS = 2_000
@@ -142,6 +146,9 @@ _TIMINGS = (
     *(Timing(every_ms=600), Timing(every_ms=1_500), Timing(every_ms=3_600_000), Timing(cron="60000 UTC")),
     *(Timing(every_ms=400, times=3), Timing(every_ms=700, duration_ms=5_000)),
 )
+_TAGS: tuple[Tags, ...] = tuple(
+    (("tenant", tenant), *user) for tenant in ("a", "b", "ab") for user in ((), (("user", "7"),))
+)
 _LONG_DELAYS_MAX_COUNT = 8
 """The maximum number of jobs that wait for hours. More of them would fill the smallest queues."""
 
@@ -181,6 +188,7 @@ class Workload:
         self._long_delayed: list[JobId] = []
         self._delayed: deque[JobId] = deque(maxlen=8)  # recent jobs that were seen to have a delay
         self._long_paused: list[str] = []
+        self._erased_tags: Tags = ()  # The next job gets them, because it must be spared.
         self._next_calls: list[Call] = []  # the calls that await and cancel the next runs of periodic tasks
         # Only the model checks such calls, and few seeds use it. Random calls rarely come before the run is due.
         self._next_runs_left = _NEXT_RUNS_MAX_COUNT if is_single_node and not features else 0
@@ -261,6 +269,11 @@ class Workload:
         if "overrides" in features:
             generators += [(self._set_limit, 8), (self._enqueue_overridden, 8)]
             generators.append((lambda ids: ListOverrides(), 1))
+        if "erasures" in features:
+            generators.append((self._erase, 3))
+        self._rescheduled: deque[JobId] = deque(maxlen=4)  # recent jobs of `RESCHEDULED_TASK`
+        if "reschedules" in features:
+            generators += [(self._enqueue_rescheduled, 6), (self._reschedule, 12)]
         self._generators = [generator for generator, _ in generators]
         self._weights = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in generators]
 
@@ -282,6 +295,10 @@ class Workload:
                 self._delayed.extend(answer.jobs[:1])
             if isinstance(call, Enqueue) and call.delay_ms == self._long_delay_ms > 0:
                 self._long_delayed += answer.jobs
+            if isinstance(call, Enqueue) and call.task == RESCHEDULED_TASK:
+                self._rescheduled.extend(answer.jobs[:1])
+        elif isinstance(answer, ErasureState) and answer.sweeping:
+            self._next_calls.append(call)
         elif isinstance(answer, JobList):
             self._delayed.extend([info.job for info in answer.jobs if info.state is JobState.DELAYED and info.attempt])
             next_runs = [it for it in answer.jobs if it.number and it.state is JobState.DELAYED and not it.attempt]
@@ -334,8 +351,14 @@ class Workload:
             rng.choice((None, None, True, False)),
             delay_ms,
             keyed,
-            carried=(("trace", f"{self._count:x}"),) if self._count % TRACE_CONTEXT_EVERY == 0 else (),
+            carried=((("trace", f"{self._count:x}"),) if self._count % TRACE_CONTEXT_EVERY == 0 else ()) + self._tags(),
         )
+
+    def _tags(self) -> CarriedHeaders:
+        if "erasures" not in self._features or self._rng.random() < 0.5:
+            return ()
+        tags, self._erased_tags = self._erased_tags or self._rng.choice(_TAGS), ()
+        return tag_headers(tags)
 
     def _draw_delay_ms(self) -> int:
         return self._rng.choice(
@@ -406,7 +429,24 @@ class Workload:
         if result_step % 3 == 0:
             step = StepSpec(NO_JOB, result_step + 1, is_cleanup=True, needs_failure=True)
             steps.append(replace(steps[0], step=step))
-        return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps, result_step=result_step)
+        jobs = [(ids.take(), self._draw_params())]
+        return Enqueue(WORKFLOW_TASK, jobs, carried=self._tags(), steps=steps, result_step=result_step)
+
+    def _erase(self, ids: IdSource) -> Call:
+        """Return a random call that erases a job or the jobs with some tags. Its time is that of the fastest clock."""
+        self._erased_tags = self._rng.choice(_TAGS)
+        key = key_of_job(self._pick_job()) if self._rng.random() < 0.4 else key_of_tags(self._erased_tags)
+        return EraseJobs([key], self._wall_clock_ms() + SKEW_MAX_MS)
+
+    def _enqueue_rescheduled(self, ids: IdSource) -> Call:
+        return self._build_enqueue([ids.take()], self._rng.choice((0, self._rng.randint(1, 8_000))), RESCHEDULED_TASK)
+
+    def _reschedule(self, ids: IdSource) -> Call:
+        if not self._rescheduled:
+            return self._enqueue_rescheduled(ids)
+        rng = self._rng
+        delay_ms, priority = rng.choice((None, 0, rng.randint(1, 8_000))), rng.choice((None, None, 0, 7))
+        return RescheduleJob(rng.choice(self._rescheduled), delay_ms, priority)
 
     def _pause(self, ids: IdSource) -> Call:
         """Return a random call that briefly pauses a task, or resumes it."""

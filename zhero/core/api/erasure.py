@@ -211,7 +211,7 @@ class Eraser:
         if self._sweep is None or self._swept_logs != self._shards.logs:
             self._sweep, self._swept_logs, self._is_sweep_due = self._sweep_all(), self._shards.logs, False
         if next(self._sweep, None) is None:
-            self._sweep = None
+            self._sweep, self._swept_logs = None, ()
             self._readiness.set(Blocker.ERASURE, self._is_sweep_due and Blocker.ERASURE in self._readiness)
 
     def _sweep_all(self) -> Iterator[object]:

@@ -88,7 +88,7 @@ class CleanupChecker:
         # A merge copies the end of a job without announcing it, and takes the cleanup job from the other shard.
         events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
         is_announced = any(isinstance(event, JobFinished) and event.job == history.job for event in events)
-        if is_suspended and is_announced and self._cancelled.keys().isdisjoint(cleanups):
+        if is_suspended and is_announced and not history.was_erased and self._cancelled.keys().isdisjoint(cleanups):
             raise InvariantViolation("P1: a suspended job was cancelled, but got no cleanup job", history.job)
 
     def _record(self, cancelled: JobHistory, job: JobId, put: Put, at_us: int) -> None:

@@ -21,6 +21,7 @@ from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs
 from ...core.schema.stored_as_jobs import MESSAGE_TASK, SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
+from ..features import RESCHEDULED_TASK
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..tasks import SimTask
@@ -35,6 +36,7 @@ from .crashes import CrashChecker
 from .definitions import DefinitionHistory
 from .disk_history import DiskHistory
 from .dynamic_schedules import DynamicScheduleChecker
+from .erasures import ErasureChecker
 from .expiry import ExpiryChecker
 from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
@@ -78,6 +80,7 @@ class ClusterChecker:
         disk_history: DiskHistory,
         *,
         shares_directory: bool = False,
+        start_ms: int = 0,
     ) -> None:
         specs = [sim_task.spec for sim_task in sim_tasks]
         failover_us = fault_window_us(scenario)
@@ -114,12 +117,18 @@ class ClusterChecker:
             task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints or task.uses_mail
         ]
         self.change_checker = ChangeChecker(
-            changing_tasks, limit_checker.backups, histories, staleness, self.hold_checker, coverage
+            [*changing_tasks, RESCHEDULED_TASK],
+            limit_checker.backups,
+            histories,
+            staleness,
+            self.hold_checker,
+            coverage,
         )
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
         self.generation_checker = GenerationChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)
+        self.erasure_checker = ErasureChecker(histories, fault_history, staleness, start_ms, coverage)
         self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
         self.crash_checker = CrashChecker(fault_history, staleness, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)
@@ -188,6 +197,7 @@ class ClusterChecker:
                 self.dynamic_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
+        self.erasure_checker.after_step(node, step)
         self.failure_handler_checker.after_step(node, step)
         self.cleanup_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
@@ -213,6 +223,7 @@ class ClusterChecker:
             self.checkpoint_checker.on_answer(call, answer, since_us, step.at_us)
             self.unique_checker.on_answer(call, answer)
             self.message_checker.on_answer(call, answer, step.at_us)
+            self.erasure_checker.on_answer(node, call, since_us, answer, step.at_us)
             self.dynamic_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)

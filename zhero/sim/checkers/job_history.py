@@ -43,6 +43,7 @@ from ...core.schema.requests import (
     JobResult,
     Refusal,
     Refused,
+    RescheduleJob,
     RetryFailedJob,
     SendMail,
     TendChildren,
@@ -136,6 +137,8 @@ class JobHistory:
             count as a refusal, because the job may have been stored anyway.
         cancel_requested_us: The time of the first cancel call.
         was_discard_requested: Whether a call has tried to discard the job.
+        was_erased: Whether a primary has erased the job or its result.
+        reschedules: The calls to reschedule the job, each with its time.
         was_in_doubt: Whether the job has been in doubt. Discarding such a job cancels it.
         forestalled_us: When an owner first stored the cancellation of this child without having the job.
         was_dropped: Whether a merge has dropped a copy of this child because of that cancellation.
@@ -178,6 +181,8 @@ class JobHistory:
     finishes: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
     cancel_requested_us: int = 0
     was_discard_requested: bool = False
+    was_erased: bool = False
+    reschedules: list[tuple[RescheduleJob, int]] = field(default_factory=list[tuple[RescheduleJob, int]])
     was_in_doubt: bool = False
     forestalled_us: int = 0
     was_dropped: bool = False
@@ -308,6 +313,8 @@ class JobHistories:
                 for job, _ in call.children:
                     self.revived.add(job)
                     self.logged(job).pending_revivals.add((node, caller))
+            elif isinstance(call, RescheduleJob):
+                self.logged(call.job).reschedules.append((call, step.at_us))
             elif isinstance(call, WakeJob):
                 self._named_in_wakes.add(call.job)
                 self._wake_attempts.setdefault(call.job, set()).add(call.attempt)

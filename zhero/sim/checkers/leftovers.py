@@ -19,6 +19,7 @@ from typing import cast
 from ...core.dispatch.worker.assignments import Assignment
 from ...core.jobs.shard import Shard
 from ...core.journal.compaction import Compaction
+from ...core.rules.erasures import Erasures
 from ...core.schema.ids import JobId
 from ...core.schema.values import Header
 from ..processes.node import SimNode
@@ -99,4 +100,6 @@ def _is_container(item: object) -> bool:
 def _is_component(item: object) -> bool:
     # A `Compaction` describes the contents of the journal, where a finished job stays until the next compaction.
     # A `Header` can be cached after its last job has finished, and names the workflow of a step.
-    return type(item).__module__.startswith("zhero.core.") and not isinstance(item, Enum | Compaction | Header)
+    # `Erasures` names each job that was erased by its id, because an absent member may return with it.
+    is_exempt = isinstance(item, Enum | Compaction | Header | Erasures)
+    return type(item).__module__.startswith("zhero.core.") and not is_exempt

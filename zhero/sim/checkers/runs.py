@@ -26,6 +26,7 @@ from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.events import JobRetried
 from ...core.schema.idempotency import SALT_HEADER
 from ...core.schema.ids import JobId
+from ...core.schema.tags import AFTER_ERASURE_HEADER
 from ...core.schema.values import JOB_EXPIRED, Run, Status
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -38,6 +39,7 @@ from .staleness import Staleness
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
+_ADDED_HEADERS = AFTER_ERASURE_HEADER, CONTINUATION_HEADER, SALT_HEADER
 _MILLION = 1_000_000
 _ROUNDING_US = 2_000
 
@@ -361,12 +363,13 @@ class RunChecker:
                 f"P3: a job's arguments {format_value(enqueues[0].params)} were changed to {format_value(run.params)}",
                 run.job,
             )
-        carried = tuple(item for item in header.carried if item[0] not in (CONTINUATION_HEADER, SALT_HEADER))
+        carried = tuple(item for item in header.carried if item[0] not in _ADDED_HEADERS)
         if enqueues and all(carried != enqueue.call.carried for enqueue in enqueues):
             raise InvariantViolation(
                 f"P3: a job's headers {enqueues[0].call.carried} were changed to {header.carried}", run.job
             )
-        if enqueues and all(enqueue.call.priority not in (None, header.priority) for enqueue in enqueues):
+        is_changed = any(call.priority == header.priority for call, _ in history.reschedules)
+        if enqueues and not is_changed and all(it.call.priority not in (None, header.priority) for it in enqueues):
             raise InvariantViolation(
                 f"P3: a job's priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
             )
@@ -428,9 +431,15 @@ class RunChecker:
             return f"P2: the fencing token did not increase, from {last.fence} to {(run.epoch, run.attempt)},"
         # If a fault has repeated an attempt, a merge keeps the retry time of either run.
         retried = [item for item in history.runs if item.run.attempt == last.run.attempt] if last.exemption else [last]
-        if not any(self._is_retry_due(item, at_us) for item in retried):
+        is_due = any(last.at_us <= due_us <= at_us for due_us in self._rescheduled_us(history))
+        if not (is_due or any(self._is_retry_due(item, at_us) for item in retried)):
             return "P3: a job was retried too early,"
         return ""
+
+    def _rescheduled_us(self, history: JobHistory) -> list[int]:
+        """Return the due times that calls have asked for. `ChangeChecker` checks that the accepted one holds."""
+        calls = history.reschedules
+        return [at_us + self._min_duration_us(call.delay_ms) for call, at_us in calls if call.delay_ms is not None]
 
     def _is_retry_due(self, run: ObservedRun, at_us: int) -> bool:
         if run.report is None or not runs_again(run.report):
@@ -473,7 +482,7 @@ class RunChecker:
         ]
         if history.group is not None and history.group.rule.max_wait_ms:
             due_times_us.append(history.enqueues[0].at_us + self._min_duration_us(history.group.rule.max_wait_ms))
-        early_us = min(due_times_us, default=at_us) - at_us
+        early_us = min([*due_times_us, *self._rescheduled_us(history)], default=at_us) - at_us
         # Each new primary converts timestamps to its own clock, using an offset that may be out of date.
         broadcast = self._histories.jobs.get(history.parent, history)
         return early_us - broadcast.moved_count * 2 * self._drift_ppm * at_us // _MILLION

@@ -274,6 +274,7 @@ class LivenessPhase:
             lambda: (
                 cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us)
                 or cluster_checker.occurrence_checker.find_outdated_period(simulation.live_nodes)
+                or cluster_checker.erasure_checker.find_remains(simulation.live_nodes, simulation.now_us)
                 or cluster_checker.hold_checker.find_held(simulation.live_nodes)
                 or cluster_checker.dynamic_schedule_checker.find_stuck(simulation.live_nodes)
             )

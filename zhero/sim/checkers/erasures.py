@@ -1,0 +1,188 @@
+"""Checks that an erasure removes exactly the earlier jobs that it names, and that none returns (guarantees P1 and P9).
+
+- A job is erased only if a call has named it or its tags. A job whose enqueue call followed the reply is never erased.
+- No primary assigns an erased job. A node that has confirmed the erasure has no exemption.
+- Once the cluster has recovered, no shard, replica or journal of a running node has an erased job or its result.
+
+The checker takes the time of a job from its calls and log entries, and not from the engine.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from ...core.jobs.shard import Shard
+from ...core.rules.erasures import key_of_job, keys_matching
+from ...core.schema.entries import Assigned, Erased, Imported, Put
+from ...core.schema.erasures import EraseJobs, ErasureState
+from ...core.schema.ids import JobId
+from ...core.schema.records import Chunk
+from ...core.schema.requests import Answer, Call
+from ..coverage import count_exemption
+from ..processes.node import SimNode
+from ..trace import InvariantViolation, TraceStep
+from .fault_history import FaultHistory
+from .job_history import JobHistories
+from .pauses import CLOCK_ERROR_US
+from .staleness import Staleness
+
+
+@dataclass(slots=True)
+class _Erasure:
+    """One erasure, which several calls can repeat.
+
+    Attributes:
+        at_us: The time that the calls name.
+        informed: For each process that a reply has shown to have stored the erasure, the time of that reply.
+        swept: The processes that a reply has shown to have removed the jobs.
+        sweeping: The processes that a reply has shown to be removing them. They may still assign such a job.
+    """
+
+    at_us: int
+    informed: dict[SimNode, int] = field(default_factory=dict[SimNode, int])
+    swept: set[SimNode] = field(default_factory=set[SimNode])
+    sweeping: set[SimNode] = field(default_factory=set[SimNode])
+
+
+@dataclass(slots=True)
+class _Origin:
+    """When a job was created, and which erasures name it. A custom id or a repeated call can create it again."""
+
+    keys: set[bytes]
+    first_us: int
+    last_us: int
+    is_unambiguous: bool = True
+
+
+class ErasureChecker:
+    """A checker that verifies erasures.
+
+    Args:
+        start_ms: The time on the wall clock at which the simulation began.
+    """
+
+    def __init__(
+        self,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        staleness: Staleness,
+        start_ms: int,
+        coverage: Counter[str],
+    ) -> None:
+        self._histories = histories
+        self._fault_history = fault_history
+        self._staleness = staleness
+        self._start_ms = start_ms
+        self._coverage = coverage
+        self._erasures: dict[bytes, dict[int, _Erasure]] = {}  # by key and time
+        self._origins: dict[JobId, _Origin] = {}
+
+    def on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
+        """Record which members have confirmed an erasure."""
+        if not (isinstance(call, EraseJobs) and isinstance(answer, ErasureState)):
+            return
+        members = {status.member.incarnation for status in node.engine.status.members(node.clock.now_ms())}
+        replied = [
+            process
+            for process in self._fault_history.processes
+            if process.incarnation in members and process.address not in answer.unreachable
+            if self._fault_history.apart_until_us(node, process) < since_us and 0 <= process.joined_at_us < since_us
+        ]
+        for erasure in [self._erasures[key][call.at_ms] for key in call.keys]:
+            erasure.informed = dict.fromkeys(replied, at_us) | erasure.informed
+            for process in replied:
+                (erasure.sweeping if process.address in answer.sweeping else erasure.swept).add(process)
+        self._coverage["erasure with an absent member"] += bool(answer.unreachable)
+
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Check the jobs that a step erases or assigns. Call this before any checker that follows cancellations.
+
+        Raises:
+            InvariantViolation: A job was erased without a cause, or an erased job was assigned.
+        """
+        for _, call in step.calls:
+            for key in call.keys if isinstance(call, EraseJobs) else ():
+                assert isinstance(call, EraseJobs)
+                erasure = _Erasure((call.at_ms - self._start_ms) * 1000)
+                self._erasures.setdefault(key, {}).setdefault(call.at_ms, erasure)
+        for _, entry in step.entries:
+            if isinstance(entry, Put):
+                self._record_origins(entry, step.at_us)
+            elif isinstance(entry, Erased):
+                for job in entry.jobs:
+                    self._on_erased(job, step.at_us)
+            elif isinstance(entry, Assigned) and self._erasures:
+                for job in entry.jobs:
+                    self._check_assigned(node, job, step.at_us)
+
+    def _record_origins(self, entry: Put, at_us: int) -> None:
+        for (job, _), header in zip(entry.jobs, entry.headers(), strict=True):
+            whole = job if header.step is None else header.step.flow
+            keys = {*keys_matching(header.carried), key_of_job(job), key_of_job(whole)}
+            origin = self._origins.setdefault(job, _Origin(keys, at_us, at_us))
+            origin.is_unambiguous &= origin.keys == keys and header.unique is None
+            origin.keys, origin.last_us = origin.keys | keys, at_us
+
+    def _on_erased(self, job: JobId, at_us: int) -> None:
+        self._coverage["job erased"] += 1
+        history = self._histories.logged(job)
+        history.cancel_requested_us, history.was_erased = history.cancel_requested_us or at_us, True
+        self._histories.cancelled.add(job)
+        if (origin := self._origins.get(job)) is None:
+            return  # a scheduled run, or a part of a broadcast
+        calls = [(enqueue.node, enqueue.at_us) for enqueue in history.enqueues]
+        for erasure in self._naming(origin):
+            if min([origin.first_us, *[called_us for _, called_us in calls]]) > erasure.at_us + CLOCK_ERROR_US:
+                continue
+            if not calls or any(called_us <= erasure.informed.get(node, called_us) for node, called_us in calls):
+                return
+        raise InvariantViolation("P1: a job was erased, but no erasure has named it since its enqueue", job)
+
+    def _naming(self, origin: _Origin) -> list[_Erasure]:
+        return [erasure for key in sorted(origin.keys) for erasure in self._erasures.get(key, {}).values()]
+
+    def _removing(self, job: JobId) -> list[_Erasure]:
+        """Return the confirmed erasures that must remove a job."""
+        origin = self._origins.get(job)
+        if origin is None or not origin.is_unambiguous:
+            return []
+        return [it for it in self._naming(origin) if it.swept and origin.last_us < it.at_us - CLOCK_ERROR_US]
+
+    def _check_assigned(self, node: SimNode, job: JobId, at_us: int) -> None:
+        for erasure in self._removing(job):
+            if node in erasure.sweeping - erasure.swept:
+                continue
+            exemption = "" if node in erasure.swept else self._staleness.find_separation(at_us)
+            if not (exemption := exemption or self._find_loss(erasure, at_us)):
+                raise InvariantViolation(f"P9: {node.address} assigned a job that was erased", job)
+            count_exemption(self._coverage, "P9: an erased job was assigned", exemption)
+
+    def _find_loss(self, erasure: _Erasure, now_us: int) -> str:
+        if any(not node.has_exited for node in erasure.swept):
+            return ""
+        return self._staleness.find_loss(erasure.at_us, 1, now_us)
+
+    def find_remains(self, live_nodes: list[SimNode], now_us: int) -> InvariantViolation | None:
+        """Return an error if a node of a recovered cluster still stores an erased job, or else None."""
+        erased = {job for job in self._origins if any(not self._find_loss(it, now_us) for it in self._removing(job))}
+        for node in live_nodes if erased else ():
+            status = node.engine.status
+            for shard in (*[log.shard for log in status.shards], *[replica.shard for _, replica in status.replicas]):
+                for job in sorted(filter(lambda job: _has_data(shard, job), erased)):
+                    return InvariantViolation(f"P9: a shard of {node.address} still has an erased job", job)
+            for job in filter(erased.__contains__, _journaled_jobs(node)):
+                return InvariantViolation(f"P9: the journal of {node.address} still has an erased job", job)
+        return None
+
+
+def _has_data(shard: Shard, job: JobId) -> bool:
+    return shard.jobs.find_record(job) is not None or job in shard.results.with_outcomes()
+
+
+def _journaled_jobs(node: SimNode) -> Iterator[JobId]:
+    """Yield the jobs whose arguments are anywhere in a node's journal."""
+    for contents in [] if node.disk is None else node.disk.stored():
+        if isinstance(contents, Put):
+            yield from [job for job, _ in contents.jobs]
+        elif isinstance(chunk := contents.chunk if isinstance(contents, Imported) else contents, Chunk):
+            yield from [*chunk.jobs, *[record.job for record in chunk.dead]]
