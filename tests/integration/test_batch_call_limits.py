@@ -205,3 +205,11 @@ async def test_last_node_without_a_journal_finishes_its_waiting_items():
 def test_wrong_use_is_refused(options, remedy):
     with pytest.raises(zhero.TaskInvalid, match=remedy):
         recording(**options)
+
+
+async def test_last_node_does_not_stay_for_a_permit_that_would_come_too_late(caplog):
+    embed, calls = recording()
+    async with asyncio.timeout(PATIENCE_S), node_for(embed, data_dir="none", drain_timeout=2 * PATIENCE_S):
+        await embed.enqueue_many(range(300))
+    assert len(calls) == 1
+    assert "jobs=297" in caplog.text

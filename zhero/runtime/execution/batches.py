@@ -254,7 +254,7 @@ class Batches:
         due_ms = (group.due_at_ms for task in self._collecting.values() for group in task.groups)
         return earliest(min(due_ms, default=None), self._expiry_at_ms)
 
-    def stop_waiting(self, drain_s: float = math.inf) -> None:
+    def stop_waiting(self, drain_s: float) -> None:
         """Queue all calls now and from now on, because the node stops within `drain_s` seconds.
 
         The items of calls that get no permit soon go back to their primary. It assigns them to this node again only if
