@@ -98,6 +98,7 @@ class NodeStorage:
             partial(driver.set_blocker, Blocker.INBOX_CALLS),
             lambda: {spec.name: spec for spec in task_specs()},
             lambda: driver.erasures,
+            lambda: driver.may_lack_erasures,
         )
         stack.push_async_callback(reader.close)
         await reader.start(partial(driver.set_blocker, Blocker.INBOX, False) if self._awaits_inbox else None)

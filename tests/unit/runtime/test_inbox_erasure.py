@@ -67,7 +67,7 @@ def test_unreadable_file_is_kept_and_reported(tmp_path):
     assert files_with("secret", tmp_path) == []
 
 
-def test_reader_discards_erased_jobs(tmp_path):
+def test_reader_waits_until_its_node_knows_the_erasures_and_discards_their_jobs(tmp_path):
     inbox, submitted = filled_inbox(tmp_path), []
 
     def submit(call):
@@ -77,7 +77,9 @@ def test_reader_discards_erased_jobs(tmp_path):
         return future
 
     async def read():
-        reader = InboxReader(inbox, submit, lambda: False, lambda _: None, erasures=lambda: ERASURES)
+        unsure = [False, True, True]
+        knowledge = {"erasures": lambda: Erasures() if unsure else ERASURES, "may_lack_erasures": unsure.pop}
+        reader = InboxReader(inbox, submit, lambda: False, lambda _: None, **knowledge)
         await reader.start()
         await reader.close()
 
