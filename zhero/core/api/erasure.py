@@ -31,6 +31,7 @@ from ..rules.validation import is_valid_override
 from ..schema.entries import Erased
 from ..schema.erasures import ERASURE_NAME, KEYS_MAX_COUNT, REFUSAL_MS, EraseJobs, ErasureState
 from ..schema.ids import JobId
+from ..schema.members import ShardId
 from ..schema.messages import RecallJobs
 from ..schema.overrides import LimitOverride
 from ..schema.records import Chunk
@@ -82,7 +83,7 @@ class Eraser:
         self._sweep: Iterator[object] | None = None
         self._swept_logs: tuple[ShardLog, ...] = ()  # The sweep begins again if these change.
         self._is_sweep_due = self._must_notify = False
-        self._last_indexes: dict[ShardLog, int] = {}  # of the `Erased` entries that ended the latest sweep
+        self._last_indexes: dict[ShardId, int] = {}  # of the `Erased` entries that ended the latest sweep
         self._outdated: list[Replica] = []  # the replicas whose primaries have reported no sweep since an erasure
         self._scrub_at_ms: int | None = None
         self._counts = Counter[int]()  # by the time of the erasure
@@ -120,12 +121,10 @@ class Eraser:
         return ErasureState(wall_ms, self._counts[call.at_ms], [name] * (not is_swept), [name] * (not is_scrubbed))
 
     def _have_backups_swept(self) -> bool:
-        self._last_indexes = {
-            log: index
-            for log, index in self._last_indexes.items()
-            if log in self._shards.logs and any(backup.acked_index < index for backup in log.backups.values())
-        }
-        return not self._last_indexes
+        indexes = self._last_indexes
+        return all(
+            it.acked_index >= indexes.get(log.id, it.acked_index) for log in self._shards for it in log.backups.values()
+        )
 
     # --- reasons to sweep ---------------------------------------------------------------------------------------------
 
@@ -231,10 +230,10 @@ class Eraser:
         for shard in [*[log.shard for log in self._swept_logs], *[replica.shard for _, replica in self._replicas]]:
             yield from matcher.clear_headers(shard)
         if self._must_notify or any(log.shard.has_erased for log in self._swept_logs):
-            self._must_notify = self._is_sweep_due
+            self._must_notify, self._last_indexes = self._is_sweep_due, {}
             for log in self._swept_logs:
                 log.append(Erased([], self._now_ms))
-                log.shard.has_erased, self._last_indexes[log] = False, log.last_index
+                log.shard.has_erased, self._last_indexes[log.id] = False, log.last_index
             self._request_scrub(self._now_ms)
 
     def _erase(self, log: ShardLog, matcher: Matcher, jobs: tuple[JobId, ...]) -> None:

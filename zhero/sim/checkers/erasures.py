@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from ...core.jobs.shard import Shard
 from ...core.rules.erasures import key_of_job, keys_matching
-from ...core.schema.entries import Assigned, Erased, Imported, Put
+from ...core.schema.entries import Assigned, Erased, Imported, Put, Replaced
 from ...core.schema.erasures import EraseJobs, ErasureState
 from ...core.schema.ids import JobId
 from ...core.schema.records import Chunk
@@ -108,6 +108,8 @@ class ErasureChecker:
         for _, entry in step.entries:
             if isinstance(entry, Put):
                 self._record_origins(entry, step.at_us)
+            elif isinstance(entry, Replaced) and entry.header is not None and entry.job in self._origins:
+                self._origins[entry.job].keys.update(keys_matching(entry.header.carried))  # those of a duplicate
             elif isinstance(entry, Erased):
                 for job in entry.jobs:
                     self._on_erased(job, step.at_us)
