@@ -313,7 +313,7 @@ def test_on_refuses_the_name_of_a_node(holder):
 async def test_schedule_applies_or_refuses_every_option(sent, node):
     plan = partial(node.plan, "billing", params={"lines": []}, frequency=HOUR)
     for name, (value, is_applied) in OPTIONS.items():
-        if name in ("priority", "announce", "headers"):
+        if name in ("priority", "announce", "headers", "tags"):
             await (await plan("bill", **{name: value})).run_now()
             assert is_applied(sent[-1])
             continue

@@ -69,6 +69,12 @@ async def mail(to):
 async def run(task, **params):
     return await (await hub.enqueue(task, params)).result()
 
+async def refusal(call):
+    try:
+        await call
+    except zhero.NotAccepted as error:
+        return "" if error.may_run else str(error)
+
 async def enqueue_unique(key):
     return (await hub.enqueue("unique", {"key": key}, run_in=3600)).id
 
@@ -261,6 +267,15 @@ def test_jobs_of_both_nodes_are_woken_and_cancelled_by_filter(cluster: Cluster) 
             assert caller(f"[await hub.wake({job!r}), await hub.result({job!r})]") == [True, "morning"]
         enqueue_delayed("night")
         assert caller("hub.cancel_waiting('note', text='night')") == 2
+
+
+def test_tags_and_new_filters_are_refused(cluster: Cluster) -> None:
+    tags = "tags={'tenant': 'acme'}"
+    calls = [f"enqueue('note', {tags})", f"plan('tagged', 'note', frequency='1h', {tags})", f"pause('note', {tags})"]
+    for caller in cluster.callers:
+        if caller("hasattr(zhero.JobView('', ''), 'tags')"):
+            for call in (*calls, f"cancel_waiting({tags})", "discard_failed(params={'to': 'ann'})"):
+                assert "needs zhero 0.6.0 on every member" in str(caller(f"refusal(hub.{call})")), call
 
 
 def test_durable_steps_and_messages_work_on_the_previous_release(cluster: Cluster) -> None:

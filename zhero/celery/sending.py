@@ -85,7 +85,7 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
             job = connection.wait_in_slot(hub, enqueue_or_keep(hub, method))
         except NotAccepted as error:
             # The job exists and will start. After an error, Celery would fail a chain or send the message again.
-            if take_retry is None:
+            if take_retry is None or not error.may_run:
                 raise
             _log.warning("! job is not replicated yet task=%s: %s", name, error)
             return

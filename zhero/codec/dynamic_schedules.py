@@ -35,7 +35,8 @@ _TIME_MAX_MS = 1 << 47
 def request_call(request: ScheduleRequest, row: JobId, required_task: str = "") -> ChangeSchedule:
     """Return the call that sends a request to the owner."""
     data = encode({"order": {**_to_fields(request.record), "action": request.action}}, "params")
-    return ChangeSchedule(request.record.name, data, row, required_task=required_task)
+    has_tags = bool(request.record.definition.tags)
+    return ChangeSchedule(request.record.name, data, row, required_task=required_task, has_tags=has_tags)
 
 
 def encode_record(record: ScheduleRecord) -> bytes:

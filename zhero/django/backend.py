@@ -361,10 +361,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         async def send() -> None:
             try:
                 accepted_id = await enqueue_job()
-            except NotAccepted, NotReached:  # the job may still run
-                raise
             except Exception as error:
-                mark_refused(result, error)
+                if not (isinstance(error, NotReached) or (isinstance(error, NotAccepted) and error.may_run)):
+                    mark_refused(result, error)
                 raise
             update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
             if is_deferred and definition_of(backend_task).options.spec.unique and accepted_id != format_job_id(job_id):

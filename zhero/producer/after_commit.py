@@ -125,7 +125,8 @@ class SentJob:
 def _keep(hub: HubBase, call: Enqueue, called_at_ns: int, error: ZheroError) -> None:
     """Write a call that has failed with `error` to the inbox, or else raise that error."""
     # A second copy of a job that a node may have stored could run too.
-    may_be_stored = isinstance(error, NotAccepted | NotReached) and not isinstance(error, NotSent)
+    is_unanswered = isinstance(error, NotReached) and not isinstance(error, NotSent)
+    may_be_stored = is_unanswered or (isinstance(error, NotAccepted) and error.may_run)
     if may_be_stored or isinstance(error, AlreadyQueued):
         raise error
     if problem := _write(hub, call, called_at_ns):

@@ -387,8 +387,9 @@ class Job(Generic[R_co]):
         """Wait until the cluster has replied to the request that enqueued this job."""
         try:
             await self._wait_accepted()
-        except NotAccepted:
-            pass  # The job is stored although it is not yet replicated, so it can still be viewed or cancelled.
+        except NotAccepted as error:
+            if not error.may_run:  # Otherwise the job is stored, so it can be viewed or cancelled.
+                raise
 
     def _handle_reply(self, answer: Answer) -> None:
         if not isinstance(answer, Accepted):

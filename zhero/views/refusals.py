@@ -46,7 +46,6 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
     ),
     Refusal.UNKNOWN_LIMIT: (ParamsInvalid, "{}"),
     Refusal.OVERRIDE_REFUSED: (ParamsInvalid, "{}"),
-    Refusal.NOT_UPGRADED: (NotAccepted, "{}"),
     Refusal.LEAVING: (NotRunning, "{}"),
     Refusal.NOT_PRIMARY: (
         NotReached,
@@ -65,6 +64,8 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = (), tasks: Iter
     """
     if refused.reason is Refusal.NOT_ACCEPTED:
         return _not_accepted_error(refused.detail, jobs)
+    if refused.reason is Refusal.NOT_UPGRADED:
+        return NotAccepted(refused.detail, may_run=False)
     if refused.reason is Refusal.ALREADY_QUEUED and parse_job_id(refused.detail) is not None:
         existing_id = refused.detail
         return AlreadyQueued(

@@ -10,7 +10,8 @@ from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..readiness import Readiness
 from ..replication.log import LocalShards, ShardLog
-from ..rules.tags import refuse_tags
+from ..rules.releases import Feature
+from ..rules.tags import check_tags
 from ..schema.effects import Caller
 from ..schema.ids import NO_JOB
 from ..schema.requests import Accepted, Answer, ChangeSchedule, JobList, Refusal, Refused
@@ -80,6 +81,8 @@ class DynamicScheduleCalls:
             return Refused(Refusal.UNKNOWN_TASK, call.required_task[:NAME_MAX_LENGTH])
         if self._readiness.why_not_accept is Blocker.NO_MAJORITY and self._shards.find_job(call.row) is None:
             return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
+        if call.has_tags and (problem := self._member_list.lacking(Feature.TAGS)):
+            return Refused(Refusal.NOT_UPGRADED, problem)
         if len(call.request) > (max_bytes := self._limits.payload_max_bytes):
             return Refused(Refusal.TOO_LARGE, f"the schedule has {len(call.request)} bytes; the limit is {max_bytes}")
         has_valid_names = 0 < len(call.name) <= NAME_MAX_LENGTH and len(call.required_task) <= NAME_MAX_LENGTH
@@ -89,8 +92,8 @@ class DynamicScheduleCalls:
         request = self._scheduler.parse(call.request)
         if request is None or request.record.name != call.name:
             return _INVALID
-        if (tags := request.record.definition.tags) and (refused := refuse_tags(tags, self._member_list.lacking)):
-            return refused
+        if problem := check_tags(request.record.definition.tags):
+            return Refused(Refusal.PARAMS_INVALID, f"tags: {problem}")
         try:
             if request.action is None:
                 return self._store_successor(log, call, request.record, now_ms)

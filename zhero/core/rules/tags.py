@@ -1,13 +1,11 @@
 """Which tags are valid, and which calls need every member to support them."""
 
-from collections.abc import Callable
 from functools import lru_cache
 
 from ..schema.payloads import NO_PARAMS, CarriedHeaders
-from ..schema.requests import Call, Enqueue, ListJobs, PauseJobs, Refusal, Refused
+from ..schema.requests import Call, ChangeSchedule, Enqueue, ListJobs, PauseJobs
 from ..schema.tags import TAG_NAME_MAX_LENGTH, TAG_VALUE_MAX_LENGTH, TAGS_MAX_COUNT, Tags, tags_of
 from .merged_enqueues import own_carried
-from .releases import Feature
 
 _PUNCTUATION = ".:/-"
 _NAME_CHARACTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_" + _PUNCTUATION
@@ -38,13 +36,6 @@ def check_carried_tags(carried: CarriedHeaders) -> str | None:
     return _check_known_tags(tags_of(carried))
 
 
-def refuse_tags(tags: Tags, lacking: Callable[[Feature], str]) -> Refused | None:
-    """Refuse tags that are invalid, or that a member would ignore."""
-    if problem := check_tags(tags):
-        return Refused(Refusal.PARAMS_INVALID, f"tags: {problem}")
-    return Refused(Refusal.NOT_UPGRADED, problem) if tags and (problem := lacking(Feature.TAGS)) else None
-
-
 def is_tagged(call: Enqueue) -> bool:
     """Return whether a call has a job or a workflow step with tags."""
     return any(map(tags_of, (call.carried, *own_carried(call), *[step.carried for step in call.steps])))
@@ -57,6 +48,8 @@ def needs_tags(call: Call) -> bool:
             return is_tagged(call)
         case ListJobs():
             return bool(call.tags) or call.where != NO_PARAMS or (call.dead and bool(call.queue_name))
+        case ChangeSchedule():
+            return call.has_tags
         case PauseJobs():
             return call.selector.is_scoped
         case _:
