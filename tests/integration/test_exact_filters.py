@@ -10,6 +10,7 @@ from tests.integration.test_dashboard_api import get, post
 from tests.support.commands import parse
 from tests.support.waiting import PATIENCE_S, until
 from zhero.cli.commands import COMMANDS
+from zhero.cli.exports import run_export_command
 
 pytestmark = pytest.mark.anyio
 
@@ -201,3 +202,11 @@ async def test_dashboard_takes_the_filter(node):
     assert await post(node, "resume", task="mail") == {"done": False}
     (pause,) = (await get(node, "pauses"))["pauses"]
     assert await post(node, "resume", rule=pause["rule"]) == {"done": True}
+
+
+async def test_journals_of_a_stopped_cluster_take_the_filter(tmp_path, capsys):
+    async with zhero.Node([mail, render], data_dir=tmp_path) as node:
+        ids = await enqueue_all(node, run_in="1h")
+    args = parse("jobs", "--data-dir", str(tmp_path), "--tag", "tenant=acme", "-p", "customer=7", "--json")
+    assert run_export_command(args)
+    assert letters(ids, [job["id"] for job in json.loads(capsys.readouterr().out)]) == "ad"

@@ -104,8 +104,8 @@ async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Bro
             await cancel_the_counted_jobs(tab, node)
             await spare_steps_and_replaced_jobs(tab, node)
             await refuse_an_outdated_filter(tab, node)
-            await repeat_a_failed_part(tab)
             await pause_and_cancel_one_tenant(tab, node)
+            await repeat_a_failed_part(tab)
 
 
 @pytest.mark.release
@@ -187,6 +187,7 @@ async def pause_and_cancel_one_tenant(tab: Window, node: zhero.Node) -> None:
     await tab.confirm("Cancel jobs")
     await expect(tab.page.locator("#notifications")).to_contain_text("1 job cancelled.")
     assert [*await node.all_jobs(params={"to": "tagged"})] == [other.id]
+    await other.cancel()
 
 
 async def spare_steps_and_replaced_jobs(tab: Window, node: zhero.Node) -> None:
