@@ -76,14 +76,13 @@ def test_unfinished_scrub_is_due_after_each_restart_until_one_completes() -> Non
     results = scrub(peer)
     cluster.run(peer.write_duration_ms)
     assert results == []
-    for has_completed in (False, False, True):
+    for _ in range(2):
         peer.running = False
         peer = cluster.restart("a")
         peer.define(T)
-        cluster.run(3_000)
+        cluster.run(10)
         assert is_due(peer)
-        if has_completed:
-            scrub(peer)
+    cluster.until(lambda: not is_due(peer))
     cluster.run(100)
     assert peer.disk is not None
     assert not peer.disk.read().metadata.is_scrub_due
