@@ -29,7 +29,8 @@ def why_refused(record: JobRecord, call: RescheduleJob, now_ms: int) -> str:
 
 def reschedule(log: ShardLog, record: JobRecord, call: RescheduleJob, now_ms: int) -> bool:
     """Change a job for which `why_refused` has no reason. Return False if it is not waiting to start."""
-    if not is_waiting_job(record.header.task, record.state) or is_suspension(record.outcome and record.outcome.failure):
+    is_suspended = record.outcome is not None and is_suspension(record.outcome.failure)
+    if is_suspended or not is_waiting_job(record.header.task, record.state):
         return False
     header, due_at_ms = record.header, record.due_at_ms if record.due_at_ms > now_ms else 0
     if call.priority is not None:

@@ -8,15 +8,13 @@ The checker takes the time of a job from its calls and log entries, and not from
 """
 
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from ...core.jobs.shard import Shard
 from ...core.rules.erasures import key_of_job, keys_matching
-from ...core.schema.entries import Assigned, Erased, Imported, Put, Replaced
+from ...core.schema.entries import Assigned, Erased, Put, Replaced
 from ...core.schema.erasures import EraseJobs, ErasureState
 from ...core.schema.ids import JobId
-from ...core.schema.records import Chunk
 from ...core.schema.requests import Answer, Call
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -46,8 +44,13 @@ class _Erasure:
 
 @dataclass(slots=True)
 class _Origin:
-    """When a job was created, and which erasures name it. A custom id or a repeated call can create it again."""
+    """When a job was created, and which erasures name it. A custom id or a repeated call can create it again.
 
+    Attributes:
+        whole: The job's workflow, or the job itself.
+    """
+
+    whole: JobId
     keys: set[bytes]
     first_us: int
     last_us: int
@@ -111,8 +114,7 @@ class ErasureChecker:
             elif isinstance(entry, Replaced) and entry.header is not None and entry.job in self._origins:
                 self._origins[entry.job].keys.update(keys_matching(entry.header.carried))  # those of a duplicate
             elif isinstance(entry, Erased):
-                for job in entry.jobs:
-                    self._on_erased(job, step.at_us)
+                self._on_erased(entry.jobs, step.at_us)
             elif isinstance(entry, Assigned) and self._erasures:
                 for job in entry.jobs:
                     self._check_assigned(node, job, step.at_us)
@@ -121,24 +123,29 @@ class ErasureChecker:
         for (job, _), header in zip(entry.jobs, entry.headers(), strict=True):
             whole = job if header.step is None else header.step.flow
             keys = {*keys_matching(header.carried), key_of_job(job), key_of_job(whole)}
-            origin = self._origins.setdefault(job, _Origin(keys, at_us, at_us))
+            origin = self._origins.setdefault(job, _Origin(whole, keys, at_us, at_us))
             origin.is_unambiguous &= origin.keys == keys and header.unique is None
             origin.keys, origin.last_us = origin.keys | keys, at_us
 
-    def _on_erased(self, job: JobId, at_us: int) -> None:
-        self._coverage["job erased"] += 1
-        history = self._histories.logged(job)
-        history.cancel_requested_us, history.was_erased = history.cancel_requested_us or at_us, True
-        self._histories.cancelled.add(job)
-        if (origin := self._origins.get(job)) is None:
-            return  # a scheduled run, or a part of a broadcast
-        calls = [(enqueue.node, enqueue.at_us) for enqueue in history.enqueues]
-        for erasure in self._naming(origin):
-            if min([origin.first_us, *[called_us for _, called_us in calls]]) > erasure.at_us + CLOCK_ERROR_US:
-                continue
-            if not calls or any(called_us <= erasure.informed.get(node, called_us) for node, called_us in calls):
-                return
-        raise InvariantViolation("P1: a job was erased, but no erasure has named it since its enqueue", job)
+    def _on_erased(self, jobs: list[JobId], at_us: int) -> None:
+        self._coverage["job erased"] += len(jobs)
+        self._histories.cancelled.update(jobs)
+        for history in map(self._histories.logged, jobs):
+            history.cancel_requested_us, history.was_erased = history.cancel_requested_us or at_us, True
+        # Scheduled runs and the parts of a broadcast have no origin. A step takes its workflow along.
+        origins = {job: self._origins[job] for job in jobs if job in self._origins}
+        named = {origin.whole for job, origin in origins.items() if self._is_named(job, origin)}
+        for job in [job for job, origin in origins.items() if origin.whole not in named]:
+            raise InvariantViolation("P1: a job was erased, but no erasure has named it since its enqueue", job)
+
+    def _is_named(self, job: JobId, origin: _Origin) -> bool:
+        calls = [(enqueue.node, enqueue.at_us) for enqueue in self._histories.logged(job).enqueues]
+        first_us = min([origin.first_us, *[at_us for _, at_us in calls]])
+        return any(
+            not calls or any(at_us <= erasure.informed.get(node, at_us) for node, at_us in calls)
+            for erasure in self._naming(origin)
+            if first_us <= erasure.at_us + CLOCK_ERROR_US
+        )
 
     def _naming(self, origin: _Origin) -> list[_Erasure]:
         return [erasure for key in sorted(origin.keys) for erasure in self._erasures.get(key, {}).values()]
@@ -172,19 +179,10 @@ class ErasureChecker:
             for shard in (*[log.shard for log in status.shards], *[replica.shard for _, replica in status.replicas]):
                 for job in sorted(filter(lambda job: _has_data(shard, job), erased)):
                     return InvariantViolation(f"P9: a shard of {node.address} still has an erased job", job)
-            for job in filter(erased.__contains__, _journaled_jobs(node)):
+            for job in filter(erased.__contains__, () if node.disk is None else node.disk.stored_jobs()):
                 return InvariantViolation(f"P9: the journal of {node.address} still has an erased job", job)
         return None
 
 
 def _has_data(shard: Shard, job: JobId) -> bool:
     return shard.jobs.find_record(job) is not None or job in shard.results.with_outcomes()
-
-
-def _journaled_jobs(node: SimNode) -> Iterator[JobId]:
-    """Yield the jobs whose arguments are anywhere in a node's journal."""
-    for contents in [] if node.disk is None else node.disk.stored():
-        if isinstance(contents, Put):
-            yield from [job for job, _ in contents.jobs]
-        elif isinstance(chunk := contents.chunk if isinstance(contents, Imported) else contents, Chunk):
-            yield from [*chunk.jobs, *[record.job for record in chunk.dead]]
