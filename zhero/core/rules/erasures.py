@@ -13,12 +13,12 @@ from collections.abc import Iterable
 from dataclasses import field, replace
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import combinations
+from itertools import combinations, compress
 
 from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.payloads import CarriedHeaders
-from ..schema.requests import Enqueue
+from ..schema.requests import Enqueue, JobOverrides
 from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, tags_of
 
 KEY_BYTES = 17
@@ -27,6 +27,7 @@ CLOCKS_APART_MAX_MS = 86_400_000
 """For how long after an erasure the matching jobs get the header. No member's clock may be further behind."""
 _TAGS, _JOB = b"t", b"j"
 _TIME_MAX_LENGTH = 19
+"""The digits in the time of a header. A longer one is ignored."""
 
 
 def key_of_tags(tags: Tags) -> bytes:
@@ -89,6 +90,20 @@ class Erasures:
         """Like `removes`, but return the time of the erasure, or 0."""
         at_ms = max(self.latest_of_tags(carried), self.by_job.get(job, 0))
         return at_ms if at_ms and at_ms >= enqueued_at_ms and at_ms > spared_until_ms(carried) else 0
+
+    def rest_of(self, call: Enqueue, called_at_ms: int) -> Enqueue | None:
+        """Return a stored call without its erased jobs, `call` itself if it has none, or None if no job remains."""
+        if not self:
+            return call
+        merged = call.merged
+        carried = merged.carried if merged is not None and merged.carried else [call.carried] * len(call.jobs)
+        stays = [not self.removes(job, it, called_at_ms) for (job, _), it in zip(call.jobs, carried, strict=True)]
+        if all(stays) or not any(stays):
+            return call if all(stays) else None
+        if merged is not None:
+            keys, delays_ms = [*compress(merged.keys, stays)], [*compress(merged.delays_ms, stays)]
+            merged = JobOverrides(keys, delays_ms, [*compress(merged.carried, stays)])
+        return replace(call, jobs=[*compress(call.jobs, stays)], merged=merged)
 
     def spare(self, call: Enqueue, wall_ms: int) -> Enqueue:
         """Return a call whose jobs these erasures do not remove, whichever clock judges them."""

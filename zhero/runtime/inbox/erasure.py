@@ -3,12 +3,9 @@
 import contextlib
 import time
 from collections.abc import Generator
-from dataclasses import replace
-from itertools import compress
 
 from ...codec.encodings import WireError
 from ...core.rules.erasures import Erasures
-from ...core.schema.requests import Enqueue, JobOverrides
 from ...system.files import remove, sync_directory
 from ...system.locks import open_directory_lock, try_lock, unlock_and_close
 from .files import Inbox, InboxEntry
@@ -18,21 +15,6 @@ LOCK_TIMEOUT_S = 10.0
 LOCK_POLL_S = 0.05
 ABANDONED_S = 10.0
 """The age from which a file that is only partly written belongs to a writer that was killed."""
-
-
-def without_erased(call: Enqueue, called_at_ns: int, erasures: Erasures) -> Enqueue | None:
-    """Return a stored call without its erased jobs, `call` itself if it has none, or None if no job remains."""
-    if not erasures:
-        return call
-    merged, called_at_ms = call.merged, called_at_ns // 1_000_000
-    carried = merged.carried if merged is not None and merged.carried else [call.carried] * len(call.jobs)
-    stays = [not erasures.removes(job, it, called_at_ms) for (job, _), it in zip(call.jobs, carried, strict=True)]
-    if all(stays) or not any(stays):
-        return call if all(stays) else None
-    if merged is not None:
-        keys, delays_ms = [*compress(merged.keys, stays)], [*compress(merged.delays_ms, stays)]
-        merged = JobOverrides(keys, delays_ms, [*compress(merged.carried, stays)])
-    return replace(call, jobs=[*compress(call.jobs, stays)], merged=merged)
 
 
 def erase_from_inbox(inbox: Inbox, erasures: Erasures) -> list[str]:
@@ -64,11 +46,11 @@ def erase_from_inbox(inbox: Inbox, erasures: Erasures) -> list[str]:
 
 def _erase_from_entry(inbox: Inbox, entry: InboxEntry, erasures: Erasures) -> list[str]:
     call = inbox.read(entry)
-    if (kept := without_erased(call, entry.called_at_ns, erasures)) is None:
+    if (kept := erasures.rest_of(call, entry.called_at_ns // 1_000_000)) is None:
         inbox.remove([entry], syncs=False)
     elif kept is not call:
         with _locked(inbox):  # Two nodes with different erasures would each restore what the other has removed.
-            if (kept := without_erased(inbox.read(entry), entry.called_at_ns, erasures)) is None:
+            if (kept := erasures.rest_of(inbox.read(entry), entry.called_at_ns // 1_000_000)) is None:
                 inbox.remove([entry], syncs=False)
             else:
                 inbox.replace(entry, kept)
@@ -83,7 +65,7 @@ def _is_unwanted(record: bytes, written_at_s: float, entry: InboxEntry, erasures
         call = unpack_record(record)
     except WireError:
         return written_at_s < time.time() - ABANDONED_S
-    return without_erased(call, entry.called_at_ns, erasures) is not call
+    return erasures.rest_of(call, entry.called_at_ns // 1_000_000) is not call
 
 
 @contextlib.contextmanager

@@ -23,7 +23,7 @@ BATCH_BYTES = 4 * 1024 * 1024
 """The size at which a batch of calls is complete. A batch has at most `BATCH_COUNT` calls."""
 RETRY_INTERVAL_S = 3.0
 """The shortest time after which a refused call is submitted again."""
-_REFUSALS_OF_ONE_CALL = (Refusal.UNKNOWN_TASK, Refusal.TOO_LARGE, Refusal.PARAMS_INVALID)
+_REFUSALS_OF_ONE_CALL = (Refusal.UNKNOWN_TASK, Refusal.TOO_LARGE, Refusal.PARAMS_INVALID, Refusal.NOT_UPGRADED)
 """The refusals that do not keep the later calls from being accepted."""
 
 Submit = Callable[[Enqueue], concurrent.futures.Future[Answer]]

@@ -9,7 +9,7 @@ from zhero.core.jobs import store
 from zhero.core.rules.erasures import key_of_job, key_of_tags
 from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs, ErasureState
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, Refusal
+from zhero.core.schema.requests import Enqueue, JobOverrides, Refusal
 from zhero.core.schema.tags import tag_headers
 
 ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
@@ -64,6 +64,20 @@ def test_one_job_is_erased_by_its_id():
     first, second = put(cluster.peers["b"], (), 2)
     assert erase(cluster.peers["a"], key_of_job(first)).count == 1
     assert stored(cluster) == {second}
+
+
+def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job():
+    cluster = form_cluster("a", "b")
+    a = cluster.peers["a"]
+    called_at_ms = a.ask_and_wait(EraseJobs()).wall_ms
+    erase(a)
+    jobs = [(cluster.new_id(), NO_PARAMS) for _ in range(3)]
+    merged = JobOverrides([], [], [tag_headers(ACME), tag_headers(ACME_2)])
+    answer = a.ask_and_wait(Enqueue("t", jobs[:2], delay_ms=HOUR_MS, merged=merged, called_at_ms=called_at_ms))
+    assert answer.jobs == [job for job, _ in jobs[:2]]
+    later_ms = a.ask_and_wait(EraseJobs()).wall_ms
+    a.ask_and_wait(Enqueue("t", jobs[2:], delay_ms=HOUR_MS, carried=tag_headers(ACME), called_at_ms=later_ms))
+    assert stored(cluster) == {job for job, _ in jobs[1:]}
 
 
 def test_later_job_stays_although_its_node_has_a_slow_clock():
