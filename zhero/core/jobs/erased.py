@@ -14,7 +14,9 @@ from .shard import Shard
 PACKED_COUNT = 20_000
 """The number of packed jobs that are examined in one iteration of the event loop."""
 RECORDS_COUNT = 2_000
-"""The same for records, results and headers."""
+"""The same for records and results."""
+HEADERS_COUNT = 500
+"""The same for headers, whose tags must be hashed."""
 
 
 class Matcher:
@@ -63,7 +65,7 @@ class Matcher:
     # Each of the following generators yields whenever the event loop must run. The shard may change meanwhile.
 
     def _prefixes(self, shard: Shard, found: set[bytes]) -> Iterator[list[JobId]]:
-        for numbers in batched(range(len(headers := shard.jobs.headers.by_number)), RECORDS_COUNT, strict=False):
+        for numbers in batched(range(len(headers := shard.jobs.headers.by_number)), HEADERS_COUNT, strict=False):
             found.update([number.to_bytes(4) for number in numbers if self.may_match(headers[number])])
             yield []
 

@@ -72,7 +72,7 @@ def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job(
     called_at_ms = a.ask_and_wait(EraseJobs()).wall_ms
     erase(a)
     jobs = [(cluster.new_id(), NO_PARAMS) for _ in range(3)]
-    merged = JobOverrides([], [], [tag_headers(ACME), tag_headers(ACME_2)])
+    merged = JobOverrides([], [HOUR_MS] * 2, [tag_headers(ACME), tag_headers(ACME_2)])
     answer = a.ask_and_wait(Enqueue("t", jobs[:2], delay_ms=HOUR_MS, merged=merged, called_at_ms=called_at_ms))
     assert answer.jobs == [job for job, _ in jobs[:2]]
     later_ms = a.ask_and_wait(EraseJobs()).wall_ms
