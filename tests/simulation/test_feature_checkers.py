@@ -76,8 +76,9 @@ def postpone_run(
     original(scheduler, log, name, now_ms, may_run=False)
 
 
-def spare_failed_jobs(original, matcher, record):
-    return 0 if record.state is JobState.DEAD else original(matcher, record)
+def spare(state: JobState) -> Patch:
+    """Return a patch with which erasures overlook the jobs in one state."""
+    return wrap(Matcher, "time_of", lambda original, matcher, it: 0 if it.state is state else original(matcher, it))
 
 
 @dataclass(frozen=True)
@@ -131,9 +132,10 @@ BUGS = {
         ("erasures",),
         "no erasure has named it",
     ),
-    "an erasure misses the failed jobs": Bug(wrap(Matcher, "time_of", spare_failed_jobs), ("erasures",), "a shard of"),
+    "an erasure misses the failed jobs": Bug(spare(JobState.DEAD), ("erasures",), "a shard of"),
+    "an erasure misses the delayed jobs": Bug(spare(JobState.DELAYED), ("erasures",), "assigned a job that was erased"),
     "an erasure leaves the journal": Bug(
-        wrap(JournalWriter, "scrub", lambda original, *args: None), ("erasures", "absences"), "the journal of"
+        wrap(JournalWriter, "scrub", lambda original, *args: None), ("erasures", "syncs"), "the journal of"
     ),
     "a dynamic schedule gets other arguments": Bug(
         change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"
@@ -152,7 +154,7 @@ BUGS = {
 
 def find_violation(seed: int, features: tuple[Feature, ...]) -> str:
     """Run one seed without random faults, and return the message of its violation or an empty string."""
-    disks = DiskScenario() if "absences" in features else "none"
+    disks = DiskScenario() if {"absences", "syncs"} & {*features} else "none"
     try:
         Simulation(seed, scenario=CALM, disks=disks, features=features).run()
     except InvariantViolation as violation:
