@@ -1,6 +1,7 @@
 """What `erase` selects, and what becomes of the jobs around the erased ones."""
 
 import asyncio
+import threading
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.anyio
 ACME = {"tenant": "acme"}
 events = []
+released = threading.Event()
 
 
 @zhero.task
@@ -39,10 +41,30 @@ async def chain() -> None:
     events.append("link")
 
 
+@zhero.task
+def stubborn(text: str) -> None:
+    events.append("started")
+    released.wait(30)
+    try:
+        note.enqueue_sync(text)
+    except zhero.JobCancelled:
+        events.append("refused")
+
+
+@zhero.task
+async def report(arguments: dict) -> None: ...
+
+
+@zhero.task(on_failure=report)
+async def broken(text: str) -> None:
+    raise zhero.Fail(text)
+
+
 @pytest.fixture
 async def node():
     events.clear()
-    async with zhero.Node([note, waiter, parent, chain]) as node:
+    released.clear()
+    async with zhero.Node([note, waiter, parent, chain, stubborn, report, broken]) as node:
         yield node
 
 
@@ -81,6 +103,39 @@ async def test_jobs_that_keep_enqueueing_come_to_an_end(node):
     assert not (await node.erase(tags=ACME)).silent
     assert (await everything(node), await node.plans()) == ([], [])
     assert await (await note.options(tags=ACME).enqueue("later")).result(timeout=10) == "later"
+
+
+@pytest.mark.parametrize("tags", [ACME, None])
+async def test_thread_that_outlives_the_call_cannot_enqueue(node, tags):
+    job = await stubborn.options(tags=ACME).enqueue("secret")
+    await until(lambda: events)
+    await node.erase(None if tags else job.id, tags=tags)
+    released.set()
+    await until(lambda: len(events) > 1)
+    assert (events, await everything(node)) == (["started", "refused"], [])
+
+
+async def test_failed_job_is_erased_with_its_handler(node):
+    await node.pause(report)
+    job = await broken.enqueue("secret")
+    with pytest.raises(zhero.JobFailed):
+        await job.result(timeout=10)
+    assert (await node.erase(job.id)).cancelled == 2
+    assert await everything(node) == []
+
+
+async def test_running_workflow_is_erased_with_its_unfinished_steps(node):
+    await node.pause(note)
+    flow = zhero.Flow("import")
+    flow.add(note, "secret")
+    await node.erase((await flow.enqueue()).id)
+    assert await everything(node) == []
+
+
+async def test_succeeded_job_keeps_its_custom_id_so_that_it_cannot_run_twice(node):
+    await (await note.options(id="charge-7", tags=ACME).enqueue("once")).result(timeout=10)
+    await node.erase(tags=ACME)
+    assert (await note.options(id="charge-7", tags=ACME).enqueue("once")).existed
 
 
 @pytest.mark.parametrize("arguments", [{}, {"tags": {}}, {"job_id": "x", "tags": ACME}, {"tags": {"tenant": 7}}])

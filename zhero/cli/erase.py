@@ -13,7 +13,7 @@ async def erase(client: Client, args: argparse.Namespace) -> bool:
     if (args.id is None) == (tags is None):
         raise ConfigError("nothing was erased: give either an ID, or at least one --tag")
     shown = " ".join(f"{name}={value}" for name, value in args.tags)
-    what = f"all jobs and schedules with {shown}" if tags else f"job {args.id} and the jobs that it has caused"
+    what = f"all jobs and schedules with {shown}" if tags else f"job {args.id} and its children"
     if not (args.yes or await confirm("erase", f"{what}, for good", "nothing was erased")):
         return report_if_failed(False, "nothing was erased")
     report = await client.erase(args.id, tags=tags)

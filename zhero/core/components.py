@@ -419,7 +419,7 @@ class Components:
             self.replicas,
             self.readiness,
             admission,
-            self.worker.start_gate,
+            self.worker,
             self.journal,
             self.effects,
             self.codec.schedules,

@@ -93,11 +93,11 @@ class EffectBuffer:
         """Ask the executor to start these jobs in the given order."""
         self._starts += runs
 
-    def stop(self, job: JobId, *, requeue: bool = False) -> None:
+    def stop(self, job: JobId, *, requeue: bool = False, is_erased: bool = False) -> None:
         if self._starts:  # The job may be among the pending starts, which must then come first.
             self._effects.append(Start(self._starts))
             self._starts = []
-        self._effects.append(Stop(job, requeue))
+        self._effects.append(Stop(job, requeue, is_erased))
 
     def reply(self, caller: Caller, answer: Answer, *, more: bool = False) -> None:
         """Send an answer to a caller. `more` means that another part of the answer follows."""

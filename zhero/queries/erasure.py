@@ -9,8 +9,9 @@ from itertools import batched
 from ..channel import Channel
 from ..core.rules.erasures import key_of_job, key_of_tags
 from ..core.schema.erasures import KEYS_MAX_COUNT, EraseJobs, ErasureState
-from ..core.schema.ids import NO_JOB, JobId, keyed_id, parse_job_id
-from ..core.schema.requests import FindJob
+from ..core.schema.ids import NO_JOB, JobId, failure_job_id, keyed_id, parse_job_id
+from ..core.schema.requests import FindJob, JobList, ListJobs
+from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from ..core.schema.tags import Tags
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid
 from ..history.queries import children_of
@@ -89,4 +90,8 @@ async def _children(channel: Channel, job: JobId, silent: set[str]) -> list[JobI
         view = await queued_view(channel, job, with_steps=True)
     except NO_MEMBER_HAS_JOB:
         return recorded
+    if view.state == "dead":
+        recorded.append(failure_job_id(job, view.attempt))
+    if view.name == WORKFLOW_TASK:
+        recorded += [info.job for info in (await channel.request(ListJobs(WORKFLOW_TASK, flow=job), JobList)).jobs]
     return [*recorded, *[keyed_id(step.name, step.child_id) for step in view.steps if step.child_id]]

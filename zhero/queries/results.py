@@ -29,6 +29,6 @@ async def outcome_from_history(channel: Channel, job: JobId, job_id: str) -> Out
 def result_expired(job_id: str, status: str = "") -> ResultExpired:
     return ResultExpired(
         f"the result of job {job_id} has expired, and the history does not have it in full: raise the task's "
-        "`result_ttl`, or store the result in your database",
+        "`result_ttl`, or store the result in your database. An erased job has no result either",
         status=status,
     )

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from itertools import batched
 
 from ..dispatch.erase import erase_jobs, with_parts
-from ..dispatch.worker.start_gate import StartGate
+from ..dispatch.worker.local_worker import LocalWorker
 from ..dynamic_schedules.records import ScheduleCodec
 from ..effect_buffer import EffectBuffer
 from ..jobs.erased import Matcher
@@ -62,7 +62,7 @@ class Eraser:
         replicas: Replicas,
         readiness: Readiness,
         admission: Admission,
-        start_gate: StartGate,
+        worker: LocalWorker,
         journal: JournalWriter,
         effects: EffectBuffer,
         schedules: ScheduleCodec,
@@ -74,7 +74,7 @@ class Eraser:
         self._replicas = replicas
         self._readiness = readiness
         self._admission = admission
-        self._start_gate = start_gate
+        self._worker = worker
         self._journal = journal
         self._effects = effects
         self._schedules = schedules
@@ -184,7 +184,18 @@ class Eraser:
             self._continue_sweep()
         if self._is_scrub_next and self._scrub_at_ms is not None and now_ms >= self._scrub_at_ms:
             self._scrub_at_ms = None
+            self._stop_runs()
             self._journal.scrub(self._known, lambda is_clean: None)  # `answer` asks the journal.
+
+    def _stop_runs(self) -> None:
+        """Stop this worker's runs of erased jobs. After a partition, no primary may know of them any more."""
+        local, offset_ms = self._members.local.incarnation, self._members.pauses.wall_clock_offset_ms
+        for job, it in self._worker.assignments.in_flight.items():
+            # Another primary's clock may differ. The start is a safe substitute, because it follows the enqueue.
+            is_own = (shard_id := it.assigned_by or it.shard_id) is not None and shard_id.primary == local
+            at_ms = it.run.enqueued_at_ms if is_own else it.started_at_ms
+            if it.has_started and at_ms and self._known.removes(job, it.run.header.carried, at_ms + offset_ms):
+                self._effects.stop(job, is_erased=True)
 
     def deadline_ms(self) -> int | None:
         if self._is_sweeping:
@@ -248,7 +259,7 @@ class Eraser:
         records = with_parts(log.shard, matched)
         for record in records:
             if record.worker == self._members.local.incarnation:
-                self._start_gate.stop(record.job)
+                self._worker.start_gate.stop(record.job)
             elif record.worker is not None:
                 self._effects.send_reliable(record.worker, RecallJobs(log.id, [record.job]))
         erase_jobs(log, records, self._now_ms)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from ...concurrency.thread_context import has_context_of_pool
 from ...core.schema.tags import Tags
+from ...errors import JobCancelled
 from .context import CURRENT_STEP, RUNNING
 from .step_scope import SCOPE, StepScope
 
@@ -53,7 +54,13 @@ def lost_scope() -> StepScope | None:
 
 
 def calling_tags() -> Tags:
-    """Return the tags of the job whose code is calling, in whichever thread."""
+    """Return the tags for a job that the calling code creates: those of its own job, in whichever thread.
+
+    Raises:
+        JobCancelled: That job was erased, and a new job would store its data again.
+    """
+    if (running := RUNNING.get(None)) is not None and running.is_erased and not has_context_of_pool():
+        raise JobCancelled("this job was erased, so it cannot create further jobs", status="cancelled")
     return _inherited().tags
 
 

@@ -126,6 +126,22 @@ def test_other_side_of_a_partition_loses_only_its_earlier_jobs():
     assert stored(cluster) == {*later}
 
 
+def test_node_that_returns_from_a_partition_stops_its_runs():
+    cluster = form_cluster("a", "b")
+    a, b = cluster.peers.values()
+    a.run_duration_ms = b.run_duration_ms = HOUR_MS
+    put(b, ACME, 2, 0)
+    cluster.run(100)
+    assert b.engine._parts.worker.assignments.in_flight
+    cluster.cut("a", "b")
+    cluster.until(lambda: (a.member_names, b.member_names) == (["a"], ["b"]), 60_000)
+    cluster.run(10_000)
+    erase(a)
+    cluster.heal()
+    cluster.run(60_000)
+    assert not b.engine._parts.worker.assignments.in_flight
+
+
 def test_jobs_are_refused_only_while_their_erasure_is_in_progress():
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()
