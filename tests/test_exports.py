@@ -84,6 +84,7 @@ PUBLIC = [
     "WaitReason",
     "WorkflowStep",
     "WorkflowView",
+    "ErasureReport",
     # events
     "Event",
     "Events",

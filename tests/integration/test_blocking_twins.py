@@ -35,8 +35,9 @@ JOB_OPTIONS: list[dict[str, Any]] = [
     {"run_in": HOUR, "priority": 3, "announce": False, "queue": "default", "expires": 2 * HOUR},
     {"run_at": datetime.now(UTC) + 24 * HOUR, "headers": {"tenant": "acme"}, "extra": False},
     {"run_in": HOUR, "enqueue_on_commit": False},
-    {"run_in": HOUR, "unique": True},
+    {"run_in": HOUR, "unique": True, "tags": {"tenant": "acme"}},
 ]
+NOBODY: dict[str, Any] = {"tags": {"tenant": "nobody"}, "params": {"number": 0}}
 INTERNAL = re.compile(r"(.*\.waiting|submit|submit_or_defer|each_part|.*\.handle|.*PermitSource\.take)_sync")
 """Twins that an application cannot call."""
 
@@ -204,6 +205,7 @@ async def use_finished_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.history, params={"number": 2}, text="double")
     await call(node.history, parent=workflow.id)
     await call(node.history, schedule="tick")
+    await call(node.history, **NOBODY)
     await call.pages(node.search, "double")
     await call(node.timeline, double, since=HOUR, until=timedelta(0), step="minute")
     await call(node.last_runs)
@@ -220,6 +222,8 @@ async def use_failed_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.failure_groups, attempts=True)
     await call(node.failed_jobs, fail, text="aaa", error=groups[0].error)
     await call.pages(node.failed_jobs)
+    for method in (node.failure_groups, node.failed_jobs, node.retry_failed, node.discard_failed):
+        await call(method, queue="default", **NOBODY)
     await node.pause(fail)
     assert await call(node.retry_failed, fail, text="aaa", error=groups[0].error, until=timedelta(0)) == 1
     (group,) = await node.failure_groups(text="bbb")
@@ -233,6 +237,8 @@ async def use_failed_jobs(call: Caller, node: zhero.Node) -> None:
 async def use_waiting_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.pause, double, {"number": 0}, until=HOUR)
     await call(node.resume, double, {"number": 0})
+    for method in (node.pause, node.resume, node.all_jobs, node.cancel_waiting):
+        await call(method, double, **NOBODY)
     await call(node.pause, queue="default")
     for number, options in enumerate((*JOB_OPTIONS, {"run_in": HOUR, "id": "one"})):
         job = await call(node.enqueue, double, {"number": 10 + number}, **options)
@@ -242,8 +248,12 @@ async def use_waiting_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.queue_length, "default")
     await call(node.stats)
     await call(node.status)
+    await call(node.reschedule, job.id, run_in=HOUR, priority=5)
+    await call(node.reschedule, job.id, run_at=JOB_OPTIONS[1]["run_at"])
     await call(node.wake, job.id)
     await call(node.cancel, job.id)
+    await call(node.erase, tags=NOBODY["tags"])
+    await call(node.erase, job_id=job.id, timeout=30)
     draft = node.task({"name": "double", "params": {"number": 5}})
     await call(draft.enqueue)
     await call(draft.cancel)
@@ -262,7 +272,7 @@ async def use_schedules(call: Caller, node: zhero.Node) -> None:
     await call(node.stop_task, "tick")
     await call(node.start_task, "tick")
     options = {"until": 10 * HOUR, "times": 3, "priority": 1, "announce": False, "headers": {"tenant": "acme"}}
-    await call(node.plan, "yearly", double, {"number": 6}, cron="0 0 1 1 *", tz="UTC")
+    await call(node.plan, "yearly", double, {"number": 6}, cron="0 0 1 1 *", tz="UTC", tags={"tenant": "acme"})
     plan = await call(node.plan, "hourly", double, {"number": 7}, frequency=HOUR, **options)
     for method in (plan.pause, node.plans, plan.resume):
         await call(method)

@@ -50,7 +50,7 @@ def test_job_from_zheros_own_api_runs_the_task(shop):
 
 
 def test_task_passes_on_its_tags(shop):
-    task_id = zhero.enqueue_sync("shop.delegate", {"x": 800}, tags={"tenant": "acme"}).result_sync(60)
+    task_id = zhero.enqueue_sync("shop.delegate", {"x": 850}, tags={"tenant": "acme"}).result_sync(60)
     assert shop.finished(shop.app.AsyncResult(task_id)).tags == {"tenant": "acme"}
 
 

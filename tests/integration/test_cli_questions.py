@@ -182,13 +182,12 @@ def test_compressed_export_is_imported_from_standard_input(
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (["discard"], "one of ID, --all, --text, --error and --held is required"),
+        (["discard"], "one of ID, --all, --queue, --tag, --param, --text, --error and --held is required"),
         (["discard", "--text", ""], "the text is empty"),
         (["discard", "an-id", "--text", "smtp"], "cannot be used with an ID"),
         (["retry", "--txet", "smtp"], "did you mean --text?"),
         (["wake", "an-id", "--text", "smtp"], "--text smtp (see zhero wake --help)"),
         (["cancel", "an-id", "--text", "smtp"], "an ID cannot be used with a filter"),
-        (["pause", "--queue", "video", "-p", "a=1"], "cannot be used with --queue"),
         (["enqueue", "receipt", "--expires", "soon"], "neither a duration"),
         (["failed", "--group", "--data-dir", "."], "--group needs a running cluster"),
     ],

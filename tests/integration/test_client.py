@@ -41,6 +41,7 @@ from zhero.core.schema.requests import (
     Hello,
     Leave,
 )
+from zhero.core.schema.selectors import Selector
 from zhero.core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.errors import (
     AlreadyQueued,
@@ -495,7 +496,7 @@ def test_resent_cancellation_is_counted_or_reported_as_unknown(
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             await client.enqueue_many("add", [{}] * 3)
-            selection = await waiting_jobs.select(channel_of(client), "add", None, None, None)
+            selection = await waiting_jobs.select(channel_of(client), Selector("add"), None, None, None)
             node.is_muted, count = True, len(node.received)
             cancelling = asyncio.ensure_future(waiting_jobs.cancel(channel_of(client), selection))
             await until(lambda: sum(type(item) is ClientRequest for item in node.received[count:]) >= 3)

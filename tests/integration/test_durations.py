@@ -173,6 +173,16 @@ async def run_in(node: TestNode, text: str) -> int:
     return minutes_after((await (await nothing.options(run_in=text).enqueue()).view()).run_at)
 
 
+async def reschedule(node: TestNode, text: str) -> int:
+    job = await nothing.options(run_in="1d").enqueue()
+    await node.reschedule(job.id, run_in=text)
+    return minutes_after((await job.view()).run_at)
+
+
+async def erase(node: TestNode, text: str) -> tuple[str, ...]:
+    return (await node.erase(tags={"tenant": "acme"}, timeout=text)).silent
+
+
 async def expires(node: TestNode, text: str) -> list[str | None]:
     jobs = []
     for length in ("89m", "91m"):
@@ -350,6 +360,8 @@ PLACES = {
     "Job.wait_accepted(timeout)": Place(wait_accepted, expected=None),
     "Limit.take_sync(timeout)": wait(take),
     "Hub.result(timeout)": wait(hub_result),
+    "Hub.reschedule(run_in)": Place(reschedule),
+    "Hub.erase(timeout)": Place(erase, expected=()),
     "Hub.plan(frequency)": Place(partial(plan, "frequency")),
     "Hub.plan(until)": Place(partial(plan, "until")),
     "Hub.pause(until)": Place(pause),

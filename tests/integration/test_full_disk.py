@@ -120,7 +120,7 @@ def test_node_fills_its_disk_restarts_and_recovers(tmp_path: Path) -> None:
         assert "has room for only" in node("await enqueue(0, 300, 100_000)")
         end = fill(node, 0, 20, 8_000)
         assert end * 8_000 > 4 * MIB
-        assert node("await full_disks()") == ["a"]
+        node.wait_until("await full_disks() == ['a']")  # The status can follow the first refusal by a moment.
         node.kill()
         other = site.fill_with_other_file("a")
         node = site.start(CURRENT, "a")

@@ -76,8 +76,8 @@ LINES: dict[str, LineMutation] = {
     "mail: a cancelled child sends no outcome": LineMutation(
         "P6",
         "dispatch.remains",
-        "puts += _pack_outcome(log, record, outcome, entry.at_ms)",
-        "puts += _pack_outcome(log, record, outcome, entry.at_ms) if outcome.status is not Status.CANCELLED else []",
+        "puts += pack_outcome(log, record, outcome, entry.at_ms)",
+        "puts += pack_outcome(log, record, outcome, entry.at_ms) if outcome.status is not Status.CANCELLED else []",
         "mail",
     ),
     "mail: a parcel for a job that has ended is kept": LineMutation(

@@ -150,6 +150,7 @@ def test_every_kind_of_entry_is_covered() -> None:
         *(e.ScheduleSet, e.ScheduleStopped, e.ScheduleAdvanced),  # test_schedule_merging.py
         *(e.BroadcastStarted, e.HoldEnded, e.StepCompleted),  # test_merging.py and the unit tests of failover
         *(e.PrimaryRejoined, e.WorkerRejoined),  # These only rename a member.
+        e.Erased,  # unit/core/api/test_erasure.py
     }
     assert set(get_args(e.Entry)) == JOB_ENTRIES.keys() | covered_elsewhere
 

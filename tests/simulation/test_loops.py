@@ -34,13 +34,19 @@ def simulate(seed):
     return simulation.coverage
 
 
+def simulate_fixed():
+    simulation = Simulation(3, features=("checkpoints", "shared", "slow", "steps", "syncs"))
+    simulation.run()
+    return simulation.coverage
+
+
 @pytest.mark.parametrize("seed", seeds_by_tier(range(1, 61), quick=1, slow=1))
 def test_loops_violate_no_invariant(seed):
     simulate(seed)
 
 
 def test_jobs_start_afresh():
-    assert simulate(3)["job started afresh"] > 10
+    assert simulate_fixed()["job started afresh"] > 10
 
 
 def test_generation_that_keeps_its_steps_is_detected(monkeypatch):
@@ -52,7 +58,7 @@ def test_generation_that_keeps_its_steps_is_detected(monkeypatch):
 
     monkeypatch.setitem(HANDLERS, Replaced, keep_checkpoint)
     with pytest.raises(InvariantViolation, match="began with old steps"):
-        simulate(3)
+        simulate_fixed()
 
 
 def test_lost_checkpoint_of_a_later_generation_is_detected(monkeypatch):
@@ -64,7 +70,7 @@ def test_lost_checkpoint_of_a_later_generation_is_detected(monkeypatch):
 
     monkeypatch.setitem(HANDLERS, RetryAt, lose_checkpoint)
     with pytest.raises(InvariantViolation, match="without the checkpoint that was confirmed"):
-        simulate(3)
+        simulate_fixed()
 
 
 def test_generation_that_no_run_has_asked_for_is_detected(monkeypatch):
@@ -75,4 +81,4 @@ def test_generation_that_no_run_has_asked_for_is_detected(monkeypatch):
         lambda log, record, request, *rest: start_afresh(log, record, request._replace(continuation="9"), *rest),
     )
     with pytest.raises(InvariantViolation, match="no run has asked for generation 9"):
-        simulate(3)
+        simulate_fixed()

@@ -108,7 +108,8 @@ def test_help_is_shown_without_a_command(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "expected"), [(["zhero", "re"], ["retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])]
+    ("words", "expected"),
+    [(["zhero", "re"], ["reschedule", "retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])],
 )
 def test_bash_completes_commands_and_options(words: list[str], expected: list[str], capsys: Capture) -> None:
     assert main(["completion", "bash"]) == 0

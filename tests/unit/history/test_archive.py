@@ -176,7 +176,7 @@ def test_only_a_new_erasure_rewrites_the_file(open_archive: Open, monkeypatch: p
 
 
 def test_many_children_are_listed_in_pages(open_archive: Open) -> None:
-    archive = open_archive(on_disk=False)
+    archive = open_archive()
     write(archive, attempt(1, children=range(10, 20_010)), attempt(2, children=range(3, 4)))
     first = archive.use(lambda store: store.children(Children((1).to_bytes(16))))
     rest = archive.use(lambda store: store.children(Children((1).to_bytes(16), first.children[-16:])))

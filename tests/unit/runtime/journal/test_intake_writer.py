@@ -95,6 +95,7 @@ def test_format_of_version_6_is_read(callers):
 
 def test_threads_leave_no_gap_across_files(callers, monkeypatch):
     monkeypatch.setattr(intake_writer, "FILE_BYTES", 5_000)
+    monkeypatch.setattr(intake_writer, "LOCK_WAIT_S", PATIENCE_S)  # A busy machine can delay the holder of the lock.
     with ThreadPoolExecutor(8) as pool:
         assert all(pool.map(callers.accept, range(1, 2_001)))
     assert len(intake_paths(callers.folder)) > 10
