@@ -1,12 +1,21 @@
 """What `erase` selects, and what becomes of the jobs around the erased ones."""
 
 import asyncio
+import os
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 import zhero
+from tests.support.processes import is_gone
 from tests.support.waiting import until
+from zhero.channel import channel_of
+from zhero.core.rules.erasures import key_of_tags
+from zhero.core.schema.erasures import EraseJobs, ErasureState
 
 pytestmark = pytest.mark.anyio
 ACME = {"tenant": "acme"}
@@ -41,14 +50,46 @@ async def chain() -> None:
     events.append("link")
 
 
-@zhero.task
-def stubborn(text: str) -> None:
+def enqueue_late():
     events.append("started")
     released.wait(30)
     try:
-        note.enqueue_sync(text)
+        note.enqueue_sync("secret")
     except zhero.JobCancelled:
         events.append("refused")
+
+
+@zhero.task
+def stubborn(where: str) -> None:
+    if where == "pool":
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(enqueue_late)
+    elif where == "thread":
+        (thread := threading.Thread(target=enqueue_late)).start()
+        thread.join()
+    else:
+        enqueue_late()
+
+
+@zhero.task
+async def delegating(where: str) -> None:
+    await asyncio.to_thread(enqueue_late)
+
+
+@zhero.batch(size=1)
+def stubborn_batch(where: list[str]) -> None:
+    enqueue_late()
+
+
+@zhero.task(executor="process", grace="1h")
+def in_child(path: str) -> None:
+    Path(path).write_text(str(os.getpid()))
+    with suppress(BaseException):
+        time.sleep(60)
+    time.sleep(60)
+
+
+inbox = zhero.Message("inbox", str, queued=True)
 
 
 @zhero.task
@@ -64,7 +105,9 @@ async def broken(text: str) -> None:
 async def node():
     events.clear()
     released.clear()
-    async with zhero.Node([note, waiter, parent, chain, stubborn, report, broken]) as node:
+    async with zhero.Node(
+        [note, waiter, parent, chain, stubborn, delegating, stubborn_batch, in_child, report, broken]
+    ) as node:
         yield node
 
 
@@ -105,14 +148,48 @@ async def test_jobs_that_keep_enqueueing_come_to_an_end(node):
     assert await (await note.options(tags=ACME).enqueue("later")).result(timeout=10) == "later"
 
 
-@pytest.mark.parametrize("tags", [ACME, None])
-async def test_thread_that_outlives_the_call_cannot_enqueue(node, tags):
-    job = await stubborn.options(tags=ACME).enqueue("secret")
+@pytest.mark.parametrize(
+    ("task", "where", "tags"),
+    [
+        *[(stubborn, where, ACME) for where in ("job", "pool", "thread")],
+        *[(task, "job", tags) for task in (delegating, stubborn_batch) for tags in (ACME, None)],
+    ],
+)
+async def test_thread_that_outlives_the_call_cannot_enqueue(node, task, where, tags):
+    job = await task.options(tags=ACME).enqueue(where)
     await until(lambda: events)
     await node.erase(None if tags else job.id, tags=tags)
     released.set()
     await until(lambda: len(events) > 1)
     assert (events, await everything(node)) == (["started", "refused"], [])
+
+
+async def test_child_process_gets_no_grace_period(node, tmp_path):
+    await in_child.options(tags=ACME).enqueue(str(file := tmp_path / "pid"))
+    await until(lambda: file.exists() and file.read_text())
+    await node.erase(tags=ACME)
+    await until(lambda: is_gone(int(file.read_text())))
+
+
+async def test_schedules_and_started_jobs_are_refused_during_the_call(node):
+    call = EraseJobs([key_of_tags((("tenant", "acme"),))], 1, refuses_jobs=True)
+    await channel_of(node).request(call, ErasureState)
+    with pytest.raises(zhero.QueueFull, match="being erased"):
+        await node.plan("tick", note, {"text": "tick"}, frequency="1h", tags=ACME)
+    with pytest.raises(zhero.QueueFull, match="being erased"):
+        await inbox.send("cart", "hello", start=waiter.options(tags=ACME), params={"text": "x"}, hub=node)
+
+
+async def test_import_follows_an_erasure(node, tmp_path):
+    async with zhero.Node([note], cluster="other") as other:
+        await other.enqueue(note, {"text": "moved"}, run_in="1h", tags=ACME)
+        await other.plan("tick", note, {"text": "tick"}, frequency="1h", tags=ACME)
+        await other.export_jobs(tmp_path / "jobs.jsonl")
+    await node.erase(tags=ACME)
+    await node.import_jobs(tmp_path / "jobs.jsonl")
+    await node.erase(tags={"tenant": "other"})  # Each erasure examines all jobs again.
+    assert ((await node.all_jobs(note)).total, len(await node.plans())) == (1, 1)
+    assert (await node.erase(tags=ACME)).cancelled == 1
 
 
 async def test_failed_job_is_erased_with_its_handler(node):

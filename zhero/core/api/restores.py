@@ -188,6 +188,10 @@ class Restores:
         self._replaced_counts[export] += sum(map(log.shard.jobs.is_live, successors))
         known.update(record.job for record in merged)
         new = chunk.filtered(lambda job: job not in known, ())
+        if erasures := self._member_list.overrides.erasures:  # An import follows them, however old its jobs are.
+            new.headers = [*map(erasures.spare_header, new.headers)]
+            for record in (*new.records, *new.dead):
+                record.header = erasures.spare_header(record.header)
         live = new.jobs
         prepare_schedule_import(log, chunk, new, set(live))
         _keep_earlier_due_times(log.shard, chunk.schedules, new)

@@ -1,7 +1,7 @@
 """The owner's handlers of the calls that create, change and remove dynamic schedules."""
 
 from ...errors import TaskInvalid
-from ..api.admission import Admission
+from ..api.admission import BEING_ERASED, Admission
 from ..api.replies import Replies
 from ..api.routing import Routing
 from ..failover.owner import Ownership
@@ -16,6 +16,7 @@ from ..schema.effects import Caller
 from ..schema.ids import NO_JOB
 from ..schema.requests import Accepted, Answer, ChangeSchedule, JobList, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.tags import tag_headers
 from ..schema.waits import Blocker
 from .records import ScheduleRecord, ScheduleRequest
 from .scheduler import DynamicScheduler
@@ -102,6 +103,8 @@ class DynamicScheduleCalls:
             return Refused(Refusal.PARAMS_INVALID, f"the owner cannot evaluate the schedule: {error}")
 
     def _apply(self, log: ShardLog, call: ChangeSchedule, request: ScheduleRequest, now_ms: int) -> Answer:
+        if self._admission.is_being_erased(tag_headers(request.record.definition.tags), now_ms):
+            return BEING_ERASED
         index = log.shard.dynamic_schedules
         stored = self._scheduler.load(log, call.name, now_ms)
         # The id of a call becomes the id of its row. A repeated "remove" must not report that the schedule is missing.

@@ -20,6 +20,7 @@ from ..schema.ids import JobId
 from ..schema.payloads import CarriedHeaders
 from ..schema.requests import Enqueue, JobOverrides
 from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, tags_of
+from ..schema.values import Header
 
 KEY_BYTES = 17
 """The size of the key of an erasure: one byte for its kind, and a digest or a job id."""
@@ -104,6 +105,11 @@ class Erasures:
             keys, delays_ms = [*compress(merged.keys, stays)], [*compress(merged.delays_ms, stays)]
             merged = JobOverrides(keys, delays_ms, [*compress(merged.carried, stays)])
         return replace(call, jobs=[*compress(call.jobs, stays)], merged=merged)
+
+    def spare_header(self, header: Header) -> Header:
+        """Return a header whose tags these erasures do not match, whatever the time of its job."""
+        at_ms = self.latest_of_tags(header.carried)
+        return header.with_carried(spared(header.carried, at_ms)) if at_ms else header
 
     def spare(self, call: Enqueue, wall_ms: int) -> Enqueue:
         """Return a call whose jobs these erasures do not remove, whichever clock judges them."""

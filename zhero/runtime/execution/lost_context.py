@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from ...concurrency.thread_context import has_context_of_pool
 from ...core.schema.tags import Tags
 from ...errors import JobCancelled
-from .context import CURRENT_STEP, RUNNING
+from .context import CURRENT_STEP, RUNNING, RunningJob
 from .step_scope import SCOPE, StepScope
 
 
@@ -25,6 +25,7 @@ class _Inherited(NamedTuple):
 
     tags: Tags = ()
     scope: StepScope | None = None
+    job: RunningJob | None = None
 
 
 _NO_TAGS = _Inherited()
@@ -59,14 +60,14 @@ def calling_tags() -> Tags:
     Raises:
         JobCancelled: That job was erased, and a new job would store its data again.
     """
-    if (running := RUNNING.get(None)) is not None and running.is_erased and not has_context_of_pool():
+    if (job := (inherited := _inherited()).job) is not None and job.is_erased():
         raise JobCancelled("this job was erased, so it cannot create further jobs", status="cancelled")
-    return _inherited().tags
+    return inherited.tags
 
 
 def _inherited() -> _Inherited:
     if (running := RUNNING.get(None)) is not None and not has_context_of_pool():
-        return _Inherited(running.tags, SCOPE.get(None)) if running.tags else _NO_TAGS
+        return _Inherited(running.tags, SCOPE.get(None), running)
     inherited = _INHERITED.get()
     return _NO_TAGS if inherited.scope is not None and inherited.scope.main is None else inherited
 
