@@ -15,6 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from functools import partial
+from typing import Any
 
 import zhero
 
@@ -32,7 +33,7 @@ async def process(item: int) -> None:
     pass
 
 
-def new_node(folder: str, **settings: int) -> zhero.Node:
+def new_node(folder: str, **settings: Any) -> zhero.Node:
     return zhero.Node([process], cluster="bench", runtime_dir=folder, data_dir=tempfile.mkdtemp(dir=folder), **settings)
 
 
