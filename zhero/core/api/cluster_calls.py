@@ -62,6 +62,10 @@ def _check_target(call: PauseJobs) -> Refused | None:
     return None
 
 
+REMOVAL_MS = 30_000
+"""How long the members of a data directory may take to recover and remove the journal of a former member."""
+
+
 class ClusterCalls:
     """The handlers of calls that involve every member, such as listing jobs or pausing a task.
 
@@ -131,7 +135,7 @@ class ClusterCalls:
             return
         if isinstance(own, JobCounts | ClusterStatus):
             self._transfers.subtract_duplicates(own)
-        missing = self._missing_nodes(call)
+        missing = self._nodes_with_files(now_ms) if isinstance(call, EraseJobs) else self._missing_nodes(call)
         if missing or not self._is_whole_cluster or isinstance(call, ReadExport | FindJob):
             self.gather.start(caller, call, own, now_ms, missing=missing)
             self._send_complete(now_ms)
@@ -151,12 +155,21 @@ class ClusterCalls:
     def _is_whole_cluster(self) -> bool:
         return bool(self._member_list.local.join_number) and not self._member_list.others
 
+    def _nodes_with_files(self, now_ms: int) -> list[str]:
+        """Return the former members whose journals may still exist. Even an empty one has the bytes of old jobs."""
+        members = self._member_list
+        directories = {member.directory_id for member in members} - {0}
+        return sorted(
+            {*self.unrecovered_nodes}.union(
+                it.info.name
+                for node, it in {incarnation.node: it for incarnation, it in members.departed.items()}.items()
+                if members.get_by_node(node) is None
+                if not (it.info.is_recovery_node or it.directory_id in directories) or now_ms < it.since_ms + REMOVAL_MS
+            )
+        )
+
     def _missing_nodes(self, call: Call) -> list[str]:
         """Return the names of the nodes that are not members, but may have jobs that a query should report."""
-        if isinstance(call, EraseJobs):  # Even a node that has handed its jobs off has their bytes on its disk.
-            members = self._member_list
-            gone = {it.node: departed.info.name for it, departed in members.departed.items()}
-            return sorted({*self.unrecovered_nodes, *[gone[node] for node in gone if not members.get_by_node(node)]})
         if not isinstance(call, ListJobs | CountJobs | GetStatus | BeginExport):
             return []
         return sorted({*self.unrecovered_nodes} - {member.info.name for member in self._member_list})

@@ -194,7 +194,9 @@ class Eraser:
             # Another primary's clock may differ. The start is a safe substitute, because it follows the enqueue.
             is_own = (shard_id := it.assigned_by or it.shard_id) is not None and shard_id.primary == local
             at_ms = it.run.enqueued_at_ms if is_own else it.started_at_ms
-            if it.has_started and at_ms and self._known.removes(job, it.run.header.carried, at_ms + offset_ms):
+            header = it.run.header
+            wall_ms = max((at_ms or 0) + offset_ms, header.unique.called_at_ms if header.unique else 0)
+            if it.has_started and self._known.removes(job, header.carried, wall_ms):
                 self._effects.stop(job, is_erased=True)
 
     def deadline_ms(self) -> int | None:

@@ -9,10 +9,10 @@ from dataclasses import replace
 
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Done, Erased, FailedJobRemoved, Put
+from ..schema.entries import Done, Erased, FailedJobRemoved, Imported, Put
 from ..schema.ids import JobId
 from ..schema.parcels import Parcel, parcel_in
-from ..schema.records import JobRecord
+from ..schema.records import Chunk, FinishedCall, JobRecord
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import JobState, Outcome, Status
 from .remains import append_with, pack, pack_cancellation, pack_outcome
@@ -47,6 +47,10 @@ def erase_jobs(log: ShardLog, records: list[JobRecord], now_ms: int) -> None:
         else:
             parcels += _report_to_parents(log, record, now_ms)
             append_with(log, Done([record.job], [_CANCELLED], now_ms), parcels)
+    # A merge then enqueues a call again that has replaced one of these jobs in a partition (`replaced_calls.py`).
+    calls = [FinishedCall(it.job, key.key, key.called_at_ms) for it in records if (key := it.header.unique)]
+    if calls := [call for call in calls if call.called_at_ms]:
+        log.append(Imported(log.id, Chunk(finished_calls=calls)))
     log.append(Erased([record.job for record in records], now_ms))
 
 

@@ -34,6 +34,7 @@ class Matcher:
     def time_of(self, record: JobRecord) -> int:
         """Return the time of the erasure that removes a job, or 0. A workflow or a broadcast takes its parts along."""
         step, enqueued_at_ms = record.header.step, record.enqueued_at_ms + self._offset_ms
+        enqueued_at_ms = max(enqueued_at_ms, record.called_at_ms)  # A later call may have replaced the arguments.
         if record.header.task == SCHEDULE_TASK and self.may_match(record.header):
             # Each run replaces the row, so the time that counts is that of the schedule's definition.
             request = self._schedules.decode(record.params, enqueued_at_ms)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from operator import ne
 from typing import NamedTuple
 
-from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
+from ...core.schema.requests import ERASED, IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...views.refusals import error_from_refusal
 from .replacements import Holds, StoredCall, held_parts
@@ -76,6 +76,9 @@ class Relay[K]:
             if not isinstance(answer, Refused):
                 settlement.finished.append(key)
                 settlement.merged[call.task] += _duplicate_count(call, answer)
+            elif answer == ERASED:
+                LOG.warning("! stored job dropped task=%s: by its caller's clock, it precedes an erasure", call.task)
+                settlement.finished.append(key)
             elif answer.reason is Refusal.ALREADY_QUEUED:
                 LOG.warning("! stored duplicate job dropped task=%s: %s", call.task, error_from_refusal(answer))
                 settlement.finished.append(key)

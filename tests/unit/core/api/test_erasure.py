@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.codec.values import encode
+from zhero.core.api.cluster_calls import REMOVAL_MS
 from zhero.core.jobs import store
 from zhero.core.rules.erasures import key_of_job, key_of_tags
+from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs, ErasureState
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, JobOverrides, Refusal
+from zhero.core.schema.requests import ERASED, Enqueue, JobOverrides, Refusal
 from zhero.core.schema.tags import tag_headers
 
 ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
@@ -75,6 +80,7 @@ def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job(
     merged = JobOverrides([], [HOUR_MS] * 2, [tag_headers(ACME), tag_headers(ACME_2)])
     answer = a.ask_and_wait(Enqueue("t", jobs[:2], delay_ms=HOUR_MS, merged=merged, called_at_ms=called_at_ms))
     assert answer.jobs == [job for job, _ in jobs[:2]]
+    assert a.ask_and_wait(Enqueue("t", jobs[:1], carried=tag_headers(ACME), called_at_ms=called_at_ms)) == ERASED
     later_ms = a.ask_and_wait(EraseJobs()).wall_ms
     a.ask_and_wait(Enqueue("t", jobs[2:], delay_ms=HOUR_MS, carried=tag_headers(ACME), called_at_ms=later_ms))
     assert stored(cluster) == {job for job, _ in jobs[1:]}
@@ -140,6 +146,41 @@ def test_node_that_returns_from_a_partition_stops_its_runs():
     cluster.heal()
     cluster.run(60_000)
     assert not b.engine._parts.worker.assignments.in_flight
+
+
+@pytest.mark.parametrize("owner", ["a", "b"])
+@pytest.mark.parametrize("then", ["replace", "again"])
+def test_later_call_that_replaces_an_erased_job_in_a_partition_stays(then, owner):
+    cluster = form_cluster(*sorted("ab", key=lambda name: name != owner))
+    a, b = cluster.peers["a"], cluster.peers["b"]
+
+    def enqueue(params, tags):
+        call = Enqueue("t", [(cluster.new_id(), params)], delay_ms=HOUR_MS, carried=tag_headers(tags))
+        assert b.ask_and_wait(replace(call, unique=UniqueRule(("key",), then))).jobs
+
+    enqueue(encode({"key": 1, "text": "old"}, "params"), ACME)
+    cluster.cut("a", "b")
+    cluster.until(lambda: (a.member_names, b.member_names) == (["a"], ["b"]), 60_000)
+    cluster.run(20_000)
+    assert erase(a).count == 1
+    enqueue(new := encode({"key": 1, "text": "new"}, "params"), ACME)
+    cluster.heal()
+    cluster.run(60_000)
+    assert {it.info(job).params for it in shards(cluster) for job in it.live()} == {new}
+
+
+@pytest.mark.parametrize("directory", [1, 2])
+def test_former_member_is_named_until_its_directory_has_removed_its_journal(directory):
+    cluster = form_cluster("a", "b", disks=True)
+    a, b = cluster.peers.values()
+    a.engine.disk.set_directory_id(1)
+    b.engine.disk.set_directory_id(directory)
+    cluster.run(5_000)
+    cluster.cut("a", "b")
+    cluster.until(lambda: a.member_names == ["a"], 60_000)
+    assert erase(a).unreachable == ["b"]
+    cluster.run(REMOVAL_MS)
+    assert erase(a).unreachable == ["b"] * (directory != 1)
 
 
 def test_jobs_are_refused_only_while_their_erasure_is_in_progress():
