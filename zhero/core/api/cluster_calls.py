@@ -158,15 +158,15 @@ class ClusterCalls:
     def _nodes_with_files(self, now_ms: int) -> list[str]:
         """Return the former members whose journals may still exist. Even an empty one has the bytes of old jobs."""
         members = self._member_list
-        directories = {member.directory_id for member in members} - {0}
-        return sorted(
-            {*self.unrecovered_nodes}.union(
-                it.info.name
-                for node, it in {incarnation.node: it for incarnation, it in members.departed.items()}.items()
-                if members.get_by_node(node) is None
-                if not (it.info.is_recovery_node or it.directory_id in directories) or now_ms < it.since_ms + REMOVAL_MS
-            )
-        )
+        hosts = {member.directory_id: member.info.host for member in members if member.directory_id}
+        names = {*self.unrecovered_nodes}
+        for node, it in {incarnation.node: it for incarnation, it in members.departed.items()}.items():
+            # A node that has joined during a reload may know a former member only from gossip, without its directory.
+            is_sibling = it.directory_id in hosts if it.directory_id else it.info.host in hosts.values()
+            is_removed = (is_sibling or it.info.is_recovery_node) and now_ms >= it.since_ms + REMOVAL_MS
+            if not is_removed and members.get_by_node(node) is None:
+                names.add(it.info.name)
+        return sorted(names)
 
     def _missing_nodes(self, call: Call) -> list[str]:
         """Return the names of the nodes that are not members, but may have jobs that a query should report."""

@@ -177,12 +177,12 @@ class ErasureChecker:
         for node in live_nodes if erased else ():
             status = node.engine.status
             for shard in (*[log.shard for log in status.shards], *[replica.shard for _, replica in status.replicas]):
-                for job in sorted(filter(lambda job: _has_data(shard, job), erased)):
+                for job in sorted(filter(lambda job: self._has_data(shard, job), erased)):
                     return InvariantViolation(f"P9: a shard of {node.address} still has an erased job", job)
             for job in filter(erased.__contains__, () if node.disk is None else node.disk.stored_jobs()):
                 return InvariantViolation(f"P9: the journal of {node.address} still has an erased job", job)
         return None
 
-
-def _has_data(shard: Shard, job: JobId) -> bool:
-    return shard.jobs.find_record(job) is not None or job in shard.results.with_outcomes()
+    def _has_data(self, shard: Shard, job: JobId) -> bool:
+        is_step = self._origins[job].whole != job  # Its stored outcome is empty, because the workflow has the result.
+        return shard.jobs.find_record(job) is not None or (not is_step and job in shard.results.with_outcomes())
