@@ -15,13 +15,13 @@ from ..codec.sizes import is_larger_than
 from ..codec.texts import text_of
 from ..codec.values import decode, decode_dict, encode
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.erasures import labels_at_end
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
-from ..core.schema.tags import labels_of
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import StepSpec
 from ..errors import ParamsInvalid
@@ -159,7 +159,7 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes, wall_offset_ms: int
         "" if facts.interruption is None else facts.interruption.value,
         facts.is_ending and not result and facts.outcome.result not in (b"", ENCODED_NONE),
         0 if facts.interruption is None else _saved_at_ms(source.checkpoint),
-        labels_of(header.carried) if header.carried else (),
+        labels_at_end(header) if header.carried else (),
         wall_offset_ms,
     )
 

@@ -3,6 +3,7 @@
 from itertools import repeat
 
 from ..limits import Limits
+from ..rules.erasures import labels_at_end
 from ..schema.entries import Done
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -16,7 +17,6 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
-from ..schema.tags import labels_of
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from .custom_ids import can_free_id, has_custom_id
 from .lineage import Lineage
@@ -273,8 +273,8 @@ def _finish_alike(header: Header, other: Header | None) -> bool:
     """Return whether jobs with different headers, such as jobs with custom ids, can share a `FinishedBatch`."""
     if other is None or header.task != other.task or header.result_ttl_ms != other.result_ttl_ms:
         return False
-    return header.carried == other.carried or labels_of(header.carried) == labels_of(other.carried)
+    return not (header.carried or other.carried) or labels_at_end(header) == labels_at_end(other)
 
 
 def _source(header: Header, enqueued_at_ms: int) -> Source:
-    return header.carried and labels_of(header.carried), enqueued_at_ms
+    return header.carried and labels_at_end(header), enqueued_at_ms

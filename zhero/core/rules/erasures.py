@@ -19,7 +19,7 @@ from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.payloads import CarriedHeaders
 from ..schema.requests import Enqueue, JobOverrides
-from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, tags_of
+from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, labels_of, tags_of
 from ..schema.values import Header
 
 KEY_BYTES = 17
@@ -130,6 +130,12 @@ def is_recent(at_ms: int, wall_ms: int) -> bool:
 def spared(carried: CarriedHeaders, at_ms: int) -> CarriedHeaders:
     """Return the headers of a job that follows the erasures up to this time."""
     return (*[header for header in carried if header[0] != AFTER_ERASURE_HEADER], (AFTER_ERASURE_HEADER, str(at_ms)))
+
+
+def labels_at_end(header: Header) -> CarriedHeaders:
+    """Return the labels for the result and the history of a job. A call that has replaced its arguments is later."""
+    labels, called_at_ms = labels_of(header.carried), 0 if header.unique is None else header.unique.called_at_ms
+    return spared(labels, called_at_ms - 1) if labels and called_at_ms - 1 > spared_until_ms(labels) else labels
 
 
 def spared_until_ms(carried: CarriedHeaders) -> int:

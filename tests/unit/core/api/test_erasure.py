@@ -9,12 +9,13 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.codec.values import encode
 from zhero.core.api.cluster_calls import REMOVAL_MS
+from zhero.core.api.unique import CLOCK_SKEW_MAX_MS
 from zhero.core.jobs import store
 from zhero.core.rules.erasures import key_of_job, key_of_tags
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs, ErasureState
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import ERASED, Enqueue, JobOverrides, Refusal
+from zhero.core.schema.requests import ERASED, Enqueue, JobOverrides, Refusal, WakeJob
 from zhero.core.schema.tags import tag_headers
 
 ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
@@ -75,6 +76,7 @@ def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job(
     cluster = form_cluster("a", "b")
     a = cluster.peers["a"]
     called_at_ms = a.ask_and_wait(EraseJobs()).wall_ms
+    cluster.run(CLOCK_SKEW_MAX_MS)
     erase(a)
     jobs = [(cluster.new_id(), NO_PARAMS) for _ in range(3)]
     merged = JobOverrides([], [HOUR_MS] * 2, [tag_headers(ACME), tag_headers(ACME_2)])
@@ -84,6 +86,18 @@ def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job(
     later_ms = a.ask_and_wait(EraseJobs()).wall_ms
     a.ask_and_wait(Enqueue("t", jobs[2:], delay_ms=HOUR_MS, carried=tag_headers(ACME), called_at_ms=later_ms))
     assert stored(cluster) == {job for job, _ in jobs[1:]}
+
+
+@pytest.mark.parametrize("is_during", [True, False])
+def test_outbox_row_with_a_slow_clock_is_dropped_only_while_the_erasure_lasts(is_during):
+    cluster = form_cluster("a")
+    a = cluster.peers["a"]
+    at_ms = a.ask_and_wait(EraseJobs()).wall_ms + 1
+    a.ask_and_wait(EraseJobs([key_of_tags(ACME)], at_ms, refuses_jobs=is_during))
+    call = Enqueue("t", [(job := cluster.new_id(), NO_PARAMS)], delay_ms=HOUR_MS, carried=tag_headers(ACME))
+    a.ask_and_wait(replace(call, called_at_ms=at_ms - 30_000))
+    erase(a, key_of_tags(ACME_2))  # Each erasure examines all jobs again.
+    assert stored(cluster) == (set() if is_during else {job})
 
 
 def test_later_job_stays_although_its_node_has_a_slow_clock():
@@ -167,6 +181,13 @@ def test_later_call_that_replaces_an_erased_job_in_a_partition_stays(then, owner
     cluster.heal()
     cluster.run(60_000)
     assert {it.info(job).params for it in shards(cluster) for job in it.live()} == {new}
+    (job,) = stored(cluster)
+    assert a.ask_and_wait(WakeJob(job)).done
+    cluster.run(1_000)
+    erase(a, key_of_tags(ACME_2))
+    assert any(job in it.results.with_outcomes() for it in shards(cluster))
+    erase(a)
+    assert not stored(cluster)
 
 
 @pytest.mark.parametrize("directory", [1, 2])
