@@ -133,7 +133,11 @@ def spared(carried: CarriedHeaders, at_ms: int) -> CarriedHeaders:
 
 
 def labels_at_end(header: Header) -> CarriedHeaders:
-    """Return the labels for the result and the history of a job. A call that has replaced its arguments is later."""
+    """Return the labels that are stored with a job's result and its history entry.
+
+    Both have the time of the first enqueue. If a later call has replaced the arguments of a unique job, the labels
+    therefore protect them from the erasures before that call.
+    """
     labels, called_at_ms = labels_of(header.carried), 0 if header.unique is None else header.unique.called_at_ms
     return spared(labels, called_at_ms - 1) if labels and called_at_ms - 1 > spared_until_ms(labels) else labels
 
