@@ -108,3 +108,29 @@ def test_running_at_most_once_step_of_an_evicted_log_is_held(monkeypatch: pytest
     script, flow = return_with_finished_workflow(monkeypatch)
     script.expect(len(script.runs_of(step_id(flow, 2))) == 1, "P9: a finished cleanup step ran again", flow)
     assert script.delayed_queue("b").shard.jobs.state(step_id(flow, 1)) is JobState.HELD
+
+
+def test_job_of_an_evicted_log_is_held_although_the_log_of_its_copy_is_remembered() -> None:
+    script = Script(*"abc", tasks=[ONCE], workers=0, limits=Limits(id_ttl_ms=1_000))
+    script.form_cluster("a")
+    job = script.enqueue("a", ONCE)
+    origin_log = lineage.log_id_of(script.node("a").engine.status.shards.own.id)
+    script.stop("a")
+    script.form_cluster("a", "b")  # The shard continues in a second log.
+    script.enqueue("a", ONCE)
+    script.wait(seconds=0.5)
+    copy_log = lineage.log_id_of(script.node("a").engine.status.shards.own.id)
+    script.kill("a")
+    script.set_workers("b", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=3)
+    script.skip(hours=2)  # The result and the id expire.
+    while origin_log in (known := script.node("b").engine.status.shards.own.shard.lineage.known):
+        script.stop("b")
+        script.form_cluster("b")
+    script.require(copy_log in known, "the successor remembers the log of the copy")
+
+    script.set_workers("a", 1)
+    script.start("a")
+    script.wait(seconds=12)
+    script.expect(len(script.runs_of(job)) == 1, "P9: a finished at-most-once job ran again", job)

@@ -73,7 +73,8 @@ class FrozenReplicas:
             self._takeover.start(shard_id, now_ms)  # The workers must learn where to report.
         elif context.majority.has_lease and (target is None or target.role is Role.SERVING):
             if target is not None and target.shard.lineage.is_full:
-                query.forgotten_logs[context.members.local.incarnation.node] = context.forgotten_among(query.logs)
+                node = context.members.local.incarnation.node
+                query.record_forgotten(node, context.forgotten_among(query.logs), target.shard.lineage.known)
             query.is_known = is_continued or log_id_of(shard_id) in query.known_logs
             self._imports.join(shard_id, replica, query, now_ms)
 

@@ -73,6 +73,7 @@ class RecoveryQuery:
         redirected: The workers that already report to another shard, so that their lists may be incomplete.
         logs: The queried logs.
         forgotten_logs: For each node whose record of logs is full, the queried logs that it may have forgotten.
+        evicted_logs: For each such node, those of its `forgotten_logs` that it does not list as known either.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
         transferred: The transferred jobs that `copy` must not start.
@@ -97,6 +98,7 @@ class RecoveryQuery:
     redirected: set[Incarnation] = field(default_factory=set[Incarnation])
     logs: list[int] = field(default_factory=list[int])
     forgotten_logs: dict[NodeId, list[int]] = field(default_factory=dict[NodeId, list[int]])
+    evicted_logs: dict[NodeId, set[int]] = field(default_factory=dict[NodeId, set[int]])
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
     transferred: list[JobOrigin] = field(default_factory=list[JobOrigin])
@@ -108,7 +110,19 @@ class RecoveryQuery:
         has_moved = successor.node != self.shard_id.primary.node and successor in self.assignments
         if has_moved and log_id_of(self.shard_id) not in self.known_logs:
             return bool(self.forgotten_logs)
-        return not self.is_known and bool(self.forgetful_among(self.forgotten_logs, shard))
+        if not self.is_known and self.forgetful_among(self.forgotten_logs, shard):
+            return True
+        # A successor that still remembers the shard's log may have evicted an earlier log, or the intake, in which a
+        # job has its origin. A merge would take that job for a new one.
+        own_id = self.shard_id if self.copy is None else self.copy.info.shard_id
+        successors = [member for member, it in self.copies if it.shard_id != own_id and it.included_index is not None]
+        evicted = {log_id for member in successors for log_id in self.evicted_logs.get(member.node, ())}
+        return bool(evicted) and not evicted.isdisjoint(shard.lineage.logs_in_use())
+
+    def record_forgotten(self, node: NodeId, forgotten: list[int], known: Iterable[int]) -> None:
+        """Record which of the queried logs a node with a full record may have forgotten, and which it knows."""
+        self.forgotten_logs[node] = forgotten
+        self.evicted_logs[node] = set(forgotten).difference(known)
 
     def forgetful_among(self, nodes: Iterable[NodeId], shard: Shard) -> set[NodeId]:
         """Return the nodes that may have forgotten a log by which a merge would recognize a job of `shard`."""
@@ -241,7 +255,8 @@ class RecoveryQueries:
         if query is None or sender not in query.awaiting:
             return None
         if message.has_forgotten:
-            query.forgotten_logs[sender.node] = query.logs if message.forgotten_logs is None else message.forgotten_logs
+            forgotten = query.logs if message.forgotten_logs is None else message.forgotten_logs
+            query.record_forgotten(sender.node, forgotten, dict(message.known_logs))
         query.is_known |= message.knows_primary
         query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
