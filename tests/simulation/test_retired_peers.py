@@ -7,11 +7,13 @@ import pytest
 from tests.support.scripts import Script
 from zhero.core.limits import PROFILES, Limits, Profile
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ClusterStatus, GetStatus
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import ClusterStatus, Enqueue, GetStatus
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 
 
 def held_count(script: Script, name: str) -> int:
@@ -159,3 +161,29 @@ def test_hold_ends_without_backups_although_a_deploy_has_replaced_every_peer(del
     script.start("a")
     script.wait(seconds=30)
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although no peer has continued its shard", job)
+
+
+@pytest.mark.parametrize("delay_s", [0, 60], ids=["own shard", "delayed shard"])
+def test_hold_ends_although_the_retired_successor_never_had_the_job(delay_s: int) -> None:
+    script = Script(*"abcn", tasks=[ONCE, QUICK], workers=0)
+    script.form_cluster("a", "b")
+    script.enqueue("a", QUICK, delay_s=delay_s)
+    script.wait(seconds=1)
+    script.cut("a", "b")
+    job = script.new_job("a")
+    script.send("a", Enqueue("once", [(job, NO_PARAMS)], delay_ms=1000 * delay_s))
+    script.wait(seconds=0.5)  # Only the journal of "a" stores the job.
+    script.kill("a")
+    script.wait(seconds=15)
+    script.require(script.owners() == ["b"] and not held_count(script, "b"), "the successor holds no job")
+    script.heal_network()
+    script.start("n")
+    script.wait(seconds=5)
+    retire(script, "b")
+
+    script.set_workers("a", 1)
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(not held_count(script, "a"), "P6: a job stays held although its primary has returned", job)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)

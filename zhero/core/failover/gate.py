@@ -117,7 +117,7 @@ class Gate:
         self._rounds = {log: self._rounds.get(log) or _Round(now_ms, log.merged_index) for log in self._gated_logs()}
         for log, current in list(self._rounds.items()):
             is_due = current.due_at_ms is not None and now_ms >= current.due_at_ms
-            if log.name == "own" and not (len(log.shard) or log.shard.dead or log.arriving):
+            if log.name == "own" and not (len(log.shard) or log.shard.dead or log.arriving or log.unanswered_logs):
                 self._open(log, now_ms)  # No other copy can know more about jobs that are yet to be enqueued.
             elif is_due or current.merged_index != log.merged_index:
                 # Held jobs wait for the answers of these members, and nothing would ask again once the gate is open.

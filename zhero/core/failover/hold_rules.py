@@ -162,13 +162,28 @@ def lacks_answer(shard: Shard, process: Incarnation) -> bool:
     return any(known.get(answer_mark(log_id, process.node), -1) < process.boot for log_id in _awaited_logs(shard))
 
 
+def expect_primary(context: FailoverContext, log: ShardLog, shard_id: ShardId) -> bool:
+    """Have the next clean survey recorded for the primary of an unreliable replica, and return whether it needs that.
+
+    Its journal may have at-most-once jobs that the replica lacks. It will hold them, even if `log` holds no job.
+    """
+    members = context.members
+    # Each answer takes a place in the lineage, so a cluster without such tasks records none.
+    has_at_most_once = any(spec.once for member in members for spec in member.specs.values())
+    if is_expected := has_at_most_once and members.get_by_node(shard_id.primary.node) is None:
+        log.unanswered_logs.add(log_id_of(shard_id))
+    return is_expected
+
+
 def record_answers(log: ShardLog, answered: Collection[Incarnation], returned: Container[NodeId]) -> None:
-    """Keep the answers of a clean survey for the primaries that the held jobs await.
+    """Keep the answers of a clean survey for the primaries that the held jobs await, or that may hold jobs.
 
     Such a primary will await its former peers, but a reload or a recovery may retire their node ids before it returns.
     Its peers are among the members at the takeover, and among the nodes that have `returned` from a journal since.
     """
-    for log_id, held_by in _awaited_logs(log.shard).items():
+    awaited = dict.fromkeys(sorted(log.unanswered_logs)) | _awaited_logs(log.shard)
+    log.unanswered_logs.clear()
+    for log_id, held_by in awaited.items():
         is_first = held_by is None or answer_mark(log_id, held_by) not in log.shard.lineage.known
         peers = [peer for peer in answered if is_first or peer.node in returned]
         _record_marks(log, {answer_mark(log_id, peer.node): peer.boot for peer in peers})
