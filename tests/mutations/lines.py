@@ -89,6 +89,9 @@ LINES: dict[str, LineMutation] = {
     "mail: a failed parent cancels its children": LineMutation(
         "P3", "dispatch.remains", "entry.at_ms) if is_final else []", "entry.at_ms)", "mail"
     ),
+    "mail: a parent waits for ever for a child of a lost shard": LineMutation(
+        "P6", "membership.losses", "abs(wall_ms - loss.at_ms) < LOSS_TTL_MS", "True", "lost children"
+    ),
     # --- the order of the queue ---
     "the two shards take turns within one task": LineMutation(
         "P2", "jobs.queue", "key in since_ms and since_ms[key] <", "False and since_ms[key] <", "alone"

@@ -128,6 +128,7 @@ SCENARIOS = {
     "stopping": STOPS,
     "deaths in parts": DEATHS,
     "unreplicated": SILENT_BACKUP,
+    "lost children": replace(DEATHS, faults={"crash": 4_000}),
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
@@ -141,6 +142,7 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "overridden": ("overrides",),
     "overridden apart": ("overrides",),
     "collecting": ("items",),
+    "lost children": ("children",),
     "killing": ("steps", "killers"),
     "shared": ("shared",),
     "intake": ("shared",),
@@ -180,5 +182,8 @@ def create(name: str, seed: int) -> Simulation:
     if name.startswith("witness"):
         options = SimOptions.draw(Random(seed), seed)
         options = replace(options, limits=replace(options.limits, backups=1, majority=False))
+    if name == "lost children":
+        options = SimOptions.draw(Random(seed), seed)
+        options = replace(options, limits=replace(options.limits, backups=0, majority=False))
     disks = DISKS.get(name, "none")
     return Simulation(seed, options=options, scenario=SCENARIOS[name], disks=disks, features=FEATURES.get(name, ()))

@@ -156,15 +156,30 @@ def awaited_jobs(live_nodes: list[SimNode]) -> set[JobId]:
     return jobs
 
 
+def awaits_lost_child(live_nodes: list[SimNode]) -> bool:
+    """Return whether an unfinished parent waits for a child that may return with a lost shard."""
+    return any(
+        _may_return(letter.job, node, live_nodes)
+        for node, record in stored_records(live_nodes)
+        if record.state not in (JobState.DEAD, JobState.HELD)
+        for letter in record.mailbox.open_links()
+    )
+
+
 def _awaited_job(node: SimNode, record: JobRecord, live_nodes: list[SimNode]) -> JobId | None:
-    """Return the job that a parcel is for, if no node has that job or its result, and `node` knows of a lost shard."""
+    """Return the job that a parcel is for, if that job may return with a lost shard."""
     parcel = parcel_in(record.header, ()) if record.header.task == MESSAGE_TASK else None
     if parcel is None or parcel.action is not ParcelAction.DELIVER or record.state is JobState.DEAD:
         return None
+    return parcel.job if _may_return(parcel.job, node, live_nodes) else None
+
+
+def _may_return(job: JobId, node: SimNode, live_nodes: list[SimNode]) -> bool:
+    """Return whether no node has a job or its result, and `node` knows of a lost shard."""
     shards = [log.shard for other in live_nodes for log in other.engine.status.shards]
-    if any(parcel.job in shard or shard.results.outcome(parcel.job) is not None for shard in shards):
-        return None
-    return None if all(loss.is_recovered for loss in node.engine.status.losses.known) else parcel.job
+    if any(job in shard or shard.results.outcome(job) is not None for shard in shards):
+        return False
+    return not all(loss.is_recovered for loss in node.engine.status.losses.known)
 
 
 def _cancelled_by(entry: Entry) -> Iterator[JobId]:

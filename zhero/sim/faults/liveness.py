@@ -14,13 +14,13 @@ The phase first ends all faults, and then checks these conditions in order:
 import re
 from collections.abc import Callable
 
-from ...core.limits import SOLO_AFTER_MS
+from ...core.limits import LOSS_TTL_MS, SOLO_AFTER_MS
 from ...core.rules.policies import limits_of
 from ...core.schema.ids import JobId
 from ...core.schema.overrides import SetLimit
 from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
 from ...core.schema.values import JobState
-from ..checkers.children import awaited_jobs
+from ..checkers.children import awaited_jobs, awaits_lost_child
 from ..checkers.cluster import ClusterChecker
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import find_disagreement
@@ -228,6 +228,14 @@ class LivenessPhase:
             for job in ordered[:1]:
                 address.local_caller.call(RetryFailedJob(job))
 
+    def _let_losses_expire(self) -> None:
+        """Skip the time for which a loss is shown. Until then, a parent must not take a missing child for lost."""
+        simulation = self._simulation
+        simulation.coverage["loss expired for a waiting parent"] += 1
+        for node in simulation.live_nodes:
+            node.suspend()
+        simulation.skip_time(1000 * LOSS_TTL_MS)
+
     def _check_cluster_finishes(self, cluster_checker: ClusterChecker) -> None:
         simulation = self._simulation
         low_priority_count = sum(
@@ -255,6 +263,9 @@ class LivenessPhase:
             simulation.run_until(simulation.now_us + max_us, is_done)
             if backlog <= loss_checker.unfinished_jobs():
                 break
+        if not is_done() and awaits_lost_child(simulation.live_nodes):
+            self._let_losses_expire()
+            simulation.run_until(simulation.now_us + max_us, is_done)
         for node in simulation.live_nodes:
             if node.observed.is_leaving:
                 raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
