@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 from tests.support.logged_warnings import record_warnings
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
@@ -68,7 +69,7 @@ def post_order(ask: Callable[..., Any]) -> Any:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", SERVERS)
+@pytest.mark.parametrize("name", variants(SERVERS, in_ci=["django_shop"]))
 def test_job_finishes_after_its_web_worker_is_killed(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -407,7 +407,9 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
     ("setting", "job", "expected"),
     [
         ({"ZHERO_MAX_JOBS": "3"}, ("add", "-p", "a=1"), "3 jobs (max_jobs)"),
-        ({"ZHERO_MAX_BYTES": "1000"}, ("child", "-p", "folder=" + "x" * 300), "max_bytes"),
+        pytest.param(
+            {"ZHERO_MAX_BYTES": "1000"}, ("child", "-p", "folder=" + "x" * 300), "max_bytes", marks=pytest.mark.release
+        ),
     ],
 )
 def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
@@ -467,7 +469,9 @@ def test_cluster_option_selects_the_cluster(project: Path, zhero: Shell) -> None
 # --- run ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.parametrize(
+    "number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.release), signal.SIGHUP]
+)
 def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell, request) -> None:
     previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Under `nohup`, the node would inherit SIG_IGN.
     request.addfinalizer(lambda: signal.signal(signal.SIGHUP, previous))

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.logged_warnings import record_warnings
+from tests.support.seeds import variants
 
 pytestmark = pytest.mark.slow
 
@@ -207,7 +208,9 @@ def is_running(group: int) -> bool:
     return any(pgid == str(group) and not stat.startswith("Z") for pgid, stat in rows)
 
 
-@pytest.mark.parametrize("name", EXPECTED_OUTPUT)
+@pytest.mark.parametrize(
+    "name", variants(EXPECTED_OUTPUT, in_ci=["hello", "three_nodes_and_a_kill", "survives_a_crash"])
+)
 def test_example_prints_the_expected_output(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in REQUIRED_PACKAGES.get(name, ()):
         pytest.importorskip(module)

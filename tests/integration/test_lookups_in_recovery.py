@@ -17,6 +17,7 @@ from fastapi import FastAPI
 import zhero
 import zhero.fastapi
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.core.failover import awaited_journals
 from zhero.runtime import adoption
@@ -37,7 +38,7 @@ async def add_journal_before(slot, **options):
     shutil.move(slot.with_name("aside"), slot.with_name("1"))
 
 
-@pytest.mark.parametrize("through_client", [False, True])
+@pytest.mark.parametrize("through_client", variants([False, True], in_ci=[True]))
 async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp_path, monkeypatch, through_client):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
@@ -67,7 +68,7 @@ async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp
     assert isinstance(unknown, zhero.JobNotFound)
 
 
-@pytest.mark.parametrize("has_empty_journal", [False, True])
+@pytest.mark.parametrize("has_empty_journal", variants([False, True], in_ci=[False]))
 async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypatch, has_empty_journal):
     monkeypatch.chdir(tmp_path)
     address = {"bind": f"tcp://0.0.0.0:{free_port()}", "advertise": "tcp://127.0.0.1:0", "secret": "s3cr3t" * 6}
@@ -84,7 +85,7 @@ async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypat
         assert (await node.job(job.id)).params == {"x": 2}
 
 
-@pytest.mark.parametrize("has_fixed_port", [False, True])
+@pytest.mark.parametrize("has_fixed_port", variants([False, True], in_ci=[True]))
 async def test_journal_is_recovered_with_a_majority_or_an_advertised_port(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
     address, order = f"tcp://127.0.0.1:{free_port()}", []
@@ -144,7 +145,7 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         assert (await client.job(finished.id)).status == "succeeded"
 
 
-@pytest.mark.parametrize("has_fixed_port", [False, True])
+@pytest.mark.parametrize("has_fixed_port", variants([False, True], in_ci=[False]))
 async def test_node_whose_recovery_is_not_assured_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
     options, address = {"data_dir": "auto", "cluster": "shop"}, f"tcp://127.0.0.1:{free_port()}"

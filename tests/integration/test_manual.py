@@ -104,8 +104,20 @@ PROGRAMS = {
     f"{section.name}-{number}": program for section in SECTIONS for number, program in enumerate(section.programs, 1)
 }
 SESSIONS = {section.name: section for section in SECTIONS if section.steps}
-RELEASE_SESSIONS = ("frameworks-django-django", "frameworks-flask-flask")
-"""Long sessions for the release tier. In CI, `test_applications.py` runs these frameworks under a server."""
+RELEASE_SESSIONS = (
+    "frameworks-celery-setup",
+    "frameworks-django-django",
+    "frameworks-fastapi-fastapi",
+    "frameworks-flask-flask",
+    "guides-local-development-local_development",
+    "production-backup-export_and_import",
+    "production-checklist-settings",
+    "production-dashboard-mounting_the_dashboard_in_your_application",
+    "production-hosts-several_hosts",
+    "recipes-progress-bar-show_a_progress_bar",
+    "start-tutorial-tutorial",
+)
+"""Long sessions for the release tier. In CI, `test_server_stop.py` runs each framework under a server."""
 
 OTHER_SERVERS = {
     "fastapi-hypercorn": "hypercorn --bind 127.0.0.1:8000 --workers 2 main:app",
@@ -140,6 +152,8 @@ DRIVEN_PAGES = {
     f"{driver.parent.name}-{driver.stem}": ROOT / "docs" / driver.relative_to(DRIVERS).with_suffix(".md")
     for driver in sorted(DRIVERS.glob("*/*.py"))
 }
+CI_PAGES = [f"guides-{name}" for name in ("enqueueing", "outbox", "results", "retries", "steps", "tasks")]
+"""The pages whose drivers run in CI. The release tier runs the others."""
 
 
 def expected_lines(program: str) -> list[str]:
@@ -161,7 +175,7 @@ def test_further_steps_belong_to_sessions() -> None:
     assert FURTHER_STEPS.keys() <= SESSIONS.keys()
 
 
-@pytest.mark.parametrize("name", DRIVEN_PAGES)
+@pytest.mark.parametrize("name", variants(DRIVEN_PAGES, in_ci=CI_PAGES))
 def test_application_code_works_as_documented(name: str, tmp_path: Path) -> None:
     page = DRIVEN_PAGES[name]
     write_files(page.read_text(encoding="utf-8"), tmp_path)
@@ -191,7 +205,7 @@ def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     run_session(section, [*section.steps, *FURTHER_STEPS.get(name, [])], tmp_path)
 
 
-@pytest.mark.parametrize("name", variants(OTHER_SERVERS, in_ci=[name for name in OTHER_SERVERS if "fastapi" in name]))
+@pytest.mark.parametrize("name", variants(OTHER_SERVERS, in_ci=["fastapi-granian"]))
 def test_framework_example_works_under_another_server(name: str, tmp_path: Path) -> None:
     """Run the commands of a page up to its second server, with another server in place of the first."""
     framework = name.partition("-")[0]

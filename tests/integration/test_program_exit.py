@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import UWSGI_GRACEFUL_STOP
 
@@ -68,7 +69,9 @@ SERVERS = {
 UWSGI_WARNING = "! uWSGI does not stop gracefully"
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize(
+    "name", variants(PROGRAMS, in_ci=["pools imported by the job", "enqueued after the main thread"])
+)
 def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     (tmp_path / "app.py").write_text(APP)
     ran = subprocess.run([sys.executable, "-c", PROGRAMS[name]], cwd=tmp_path, capture_output=True, timeout=60)
@@ -134,7 +137,7 @@ def serving_a_request(command, folder):
                 os.killpg(server.pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("name", SERVERS)
+@pytest.mark.parametrize("name", variants(SERVERS, in_ci=SERVERS.keys() - {"granian"}))
 def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path, capfd):
     with serving_a_request(SERVERS[name], tmp_path) as server:
         server.terminate()

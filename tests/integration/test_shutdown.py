@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from zhero.hosting.serving import SIGNAL_MERGE_S
 
@@ -88,7 +89,12 @@ def test_job_can_start_in_a_child_process_while_the_program_is_exiting(tmp_path:
 
 
 @pytest.mark.parametrize(
-    ("line", "code"), [("sys.exit(7)", 7), ("raise KeyError", 1), ("signal.raise_signal(2)", -signal.SIGINT)]
+    ("line", "code"),
+    [
+        ("sys.exit(7)", 7),
+        pytest.param("raise KeyError", 1, marks=pytest.mark.release),
+        ("signal.raise_signal(2)", -signal.SIGINT),
+    ],
 )
 def test_abnormal_exit_drains_jobs_and_keeps_exit_code(line: str, code: int, tmp_path: Path) -> None:
     result = run_program(tmp_path, f"node.start(); enqueue(invoice, 1, 2, 3); {line}")
@@ -123,7 +129,7 @@ def test_unfinished_jobs_stay_in_the_journal_at_exit(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "1\n")
 
 
-@pytest.mark.parametrize("data_dir", ["journal", "none"])
+@pytest.mark.parametrize("data_dir", variants(["journal", "none"], in_ci=["journal"]))
 def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
     result = run_program(
         tmp_path, "node.start(); atexit.register(node.stop); enqueue(invoice, 1, 2)", ZHERO_DATA_DIR=data_dir
@@ -239,8 +245,13 @@ def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Pop
         process.communicate()
 
 
-@pytest.mark.parametrize("kind", SERVES)
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    ("number", "kind"),
+    variants(
+        [(number, kind) for number in (signal.SIGTERM, signal.SIGINT) for kind in SERVES],
+        in_ci=[(signal.SIGTERM, "worker"), (signal.SIGTERM, "threads"), (signal.SIGINT, "asyncio")],
+    ),
+)
 def test_signal_stops_the_program_after_its_jobs_finish(number: int, kind: str, tmp_path: Path) -> None:
     with serving(tmp_path, SERVES[kind]) as process:
         process.send_signal(number)

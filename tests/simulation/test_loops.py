@@ -40,7 +40,7 @@ def simulate_fixed():
     return simulation.coverage
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(1, 61), quick=1, slow=1))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(1, 61), quick=1))
 def test_loops_violate_no_invariant(seed):
     simulate(seed)
 
