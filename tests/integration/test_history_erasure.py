@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.erasures import erasure_at
 from tests.support.released import CURRENT, PREVIOUS, Deployment, by_tier
 from tests.support.waiting import PATIENCE_S
 from zhero.channel import channel_of
@@ -76,7 +77,7 @@ async def test_nodes_that_share_a_file_erase_at_once(tmp_path: Path, monkeypatch
         jobs = await node.enqueue_many(echo, [{"text": text} for text in (MARKER * 2_000, "kept")])
         await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs])
         assert len(await node.history()) == 2
-        erasures = Erasures().adding([(key_of_job(id_of(jobs[0])), int(time.time() * 1000) + 1)])
+        erasures = Erasures().adding([erasure_at(key_of_job(id_of(jobs[0])), int(time.time() * 1000) + 1)])
         results = asyncio.Queue[bool]()
         for service in services:
             service.erase(erasures, results.put_nowait)
@@ -131,7 +132,7 @@ def test_file_is_upgraded_while_an_earlier_release_uses_it(tmp_path: Path, relea
         add_tagged_copy(file)
         with closing(Store(file, DAY_S, 64 * MIB)) as store:
             original = JobId(int.from_bytes(store.search(Search(2)).batch.rows[1].job))
-            store.add_erasures(Erasures().adding([(key_of_job(original), int(time.time() * 1000) + 1)]))
+            store.add_erasures(Erasures().adding([erasure_at(key_of_job(original), int(time.time() * 1000) + 1)]))
             assert store.complete_erasures(lambda size_bytes: None)
         old("run('later')")
         old.wait_until("await texts() == ['first', 'later']")

@@ -78,7 +78,7 @@ def postpone_run(
 
 def spare(state: JobState) -> Patch:
     """Return a patch with which erasures overlook the jobs in one state."""
-    return wrap(Matcher, "time_of", lambda original, matcher, it: 0 if it.state is state else original(matcher, it))
+    return wrap(Matcher, "version_of", lambda original, matcher, it: 0 if it.state is state else original(matcher, it))
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,9 @@ BUGS = {
     ),
     "an erasure takes later jobs too": Bug(
         wrap(
-            Erasures, "time_of", lambda original, erasures, job, carried, at_ms: original(erasures, job, carried[:1], 0)
+            Erasures,
+            "version_of",
+            lambda original, erasures, job, carried, at_ms: original(erasures, job, carried[:1], 0),
         ),
         ("erasures",),
         "no erasure has named it",

@@ -422,7 +422,6 @@ class Components:
             self.worker,
             self.journal,
             self.effects,
-            self.codec.schedules,
             self._has_all_jobs,
         )
         self.cluster_calls = ClusterCalls(

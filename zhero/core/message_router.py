@@ -9,6 +9,7 @@ from .cluster_changes import ClusterChanges
 from .components import Components
 from .limits import NUMBER_MAX, STUCK_AFTER_MS
 from .membership.member_list import MemberList
+from .membership.override_sync import offset_of_request
 from .rules.validation import misbehavior_event
 from .schema.effects import PeerCaller
 from .schema.events import PeerMisbehaved
@@ -112,9 +113,10 @@ class MessageRouter:
         def handle_query(sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
             if parts.intake.waiting:  # The sender may have witnessed these jobs, and would take them over.
                 parts.intake.take(now_ms)
+            offset_ms = offset_of_request(message.at_ms, now_ms)
             if message.shard_id.name == "delayed":
-                parts.overrides.supply_owner(sender)
-            parts.overrides.supply_erasures(sender)
+                parts.overrides.supply_owner(sender, offset_ms)
+            parts.overrides.supply_erasures(sender, offset_ms)
             parts.placement.handlers[QueryAssignments](sender, message, now_ms)
 
         cluster_handlers[QueryAssignments] = handle_query

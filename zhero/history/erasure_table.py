@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import batched
 from typing import TYPE_CHECKING
 
-from ..core.rules.erasures import Erasures, key_of_job
+from ..core.rules.erasures import KEY_BYTES, Erasure, Erasures, call_time_ms, key_of_job
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import CarriedHeaders
 from .records import POSITION_SHIFT, Details, Row, unpack_details
@@ -20,10 +20,10 @@ SCHEMA = ("CREATE TABLE erasures (number INTEGER PRIMARY KEY, key BLOB, at_ms IN
 _READ_COUNT = 100
 
 
-def is_erased(erasures: Erasures, job: JobId, labels: CarriedHeaders, enqueued_at_ms: int, ended_at_ms: int) -> bool:
+def is_erased(erasures: Erasures, job: JobId, labels: CarriedHeaders, enqueued_at_ms: int, started_at_ms: int) -> bool:
     """Return whether an entry belongs to an erased job. Both times are on the wall clock."""
-    # The first time comes from the job's primary, whose clock can be ahead of the one that has timed the erasure.
-    return erasures.removes(job, labels, min(enqueued_at_ms, ended_at_ms))
+    # The first time comes from the job's primary, whose clock can be ahead of this host's.
+    return erasures.removes(job, labels, min(call_time_ms(labels, enqueued_at_ms), started_at_ms))
 
 
 def is_row_erased(erasures: Erasures, row: Row) -> bool:
@@ -34,16 +34,30 @@ def is_row_erased(erasures: Erasures, row: Row) -> bool:
 
 def _is_erased(erasures: Erasures, position: int, job: bytes, data: bytes) -> bool:
     details: Details = unpack_details(data)
-    enqueued_at_ms, ended_at_ms = details.enqueued_at_ms + details.wall_offset_ms, (position >> POSITION_SHIFT) // 1000
-    return is_erased(erasures, JobId(int.from_bytes(job)), details.labels, enqueued_at_ms, ended_at_ms)
+    enqueued_at_ms = details.enqueued_at_ms + details.wall_offset_ms
+    started_at_ms = ((position >> POSITION_SHIFT) - details.duration_us) // 1000
+    return is_erased(erasures, JobId(int.from_bytes(job)), details.labels, enqueued_at_ms, started_at_ms)
 
 
-def newer_than(known: Erasures, erasures: Erasures) -> list[tuple[bytes, int]]:
-    """Return the key and the time of each erasure that `known` does not cover."""
-    return [
-        *[(key, at_ms) for key, at_ms in erasures.by_tags.items() if at_ms > known.by_tags.get(key, 0)],
-        *[(key_of_job(job), at_ms) for job, at_ms in erasures.by_job.items() if at_ms > known.by_job.get(job, 0)],
-    ]
+def newer_than(known: Erasures, erasures: Erasures) -> list[tuple[bytes, Erasure]]:
+    """Return each erasure that `known` lacks, after its key."""
+    by_tags = [(key, it) for key, it in erasures.by_tags.items() if _is_newer(it, known.by_tags.get(key))]
+    by_job = [(key_of_job(job), it) for job, it in erasures.by_job.items() if _is_newer(it, known.by_job.get(job))]
+    return by_tags + by_job
+
+
+def _is_newer(erasure: Erasure, known: Erasure | None) -> bool:
+    # The nodes that share a file have slightly different moments, and each of them would cause a rewrite.
+    return known is None or erasure.version > known.version
+
+
+def erasure_row(key: bytes, erasure: Erasure) -> tuple[None, bytes, int, int]:
+    """Return a new row of the table. The column `key` ends with the version, and `at_ms` is the moment."""
+    return None, key + erasure.version.to_bytes(8), erasure.moment_ms, 0
+
+
+def _parse_row(key: bytes, at_ms: int) -> tuple[bytes, Erasure]:
+    return key[:KEY_BYTES], Erasure(int.from_bytes(key[KEY_BYTES:]) or at_ms, at_ms)
 
 
 class ErasureTable:
@@ -66,12 +80,12 @@ class ErasureTable:
         number, found = self._select("is_complete = ?", 0)
         return number, Erasures().adding(found)
 
-    def _select(self, condition: str, value: int) -> tuple[int, list[tuple[bytes, int]]]:
+    def _select(self, condition: str, value: int) -> tuple[int, list[tuple[bytes, Erasure]]]:
         # Each row of a result releases the GIL, so SQLite joins them into one text.
         query = f"SELECT max(number), group_concat(hex(key) || ':' || at_ms) FROM erasures WHERE {condition}"
         ((number, text),) = self._db.execute(query, [value]).fetchall()
         pairs: list[list[str]] = [item.split(":") for item in text.split(",")] if text else []
-        return number or 0, [(bytes.fromhex(key), int(at_ms)) for key, at_ms in pairs]
+        return number or 0, [_parse_row(bytes.fromhex(key), int(at_ms)) for key, at_ms in pairs]
 
     def mark_complete(self, last_number: int) -> None:
         self._db.execute("UPDATE erasures SET is_complete = 1 WHERE NOT is_complete AND number <= ?", [last_number])

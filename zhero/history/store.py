@@ -28,7 +28,7 @@ from ..core.schema.tags import Tags
 from ..core.schema.values import Failure
 from ..system.files import private_opener
 from . import counts, erasure_table, tag_index
-from .erasure_table import ErasureTable, is_row_erased, newer_than
+from .erasure_table import ErasureTable, erasure_row, is_row_erased, newer_than
 from .records import (
     LAST_POSITION,
     POSITION_SHIFT,
@@ -355,7 +355,7 @@ class Store:
         self._upgrade()
         if added := newer_than(self._erasures.read(), erasures):
             with self._transaction():
-                self._insert("erasures", [(None, key, at_ms, 0) for key, at_ms in added])
+                self._insert("erasures", [erasure_row(key, erasure) for key, erasure in added])
 
     def complete_erasures(self, check_space: Callable[[int], None]) -> bool:
         """Remove the rows of the stored erasures, and their traces. Return False if another process delays that.

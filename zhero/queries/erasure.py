@@ -19,7 +19,7 @@ from ..views.erasures import ErasureReport
 from .jobs import check_job_id, find, find_in_history, queued_view
 
 ROUNDS_COUNT = 2
-"""The rounds of an erasure by tags. The second finds the jobs accepted until the first began to refuse them."""
+"""The rounds of an erasure. The second finds the jobs that were accepted or started until the first had ended."""
 POLL_S = 0.05
 LOOKUPS_AT_ONCE_COUNT = 50
 
@@ -36,26 +36,28 @@ async def erase(channel: Channel, job_id: str | None, tags: Tags, wait_s: float 
         keys = [*map(key_of_job, await _with_descendants(channel, await _jobs_with_id(channel, job_id), silent))]
         state = await channel.request(call, ErasureState)
     count, until_s = 0, math.inf if wait_s is None else time.monotonic() + wait_s
-    for _ in range(ROUNDS_COUNT if tags else 1):
+    for _ in range(ROUNDS_COUNT):
         at_ms = max(state.wall_ms, call.at_ms) + 1
-        calls = [EraseJobs([*part], at_ms, bool(tags)) for part in batched(keys, KEYS_MAX_COUNT, strict=False)]
+        parts = batched(keys, KEYS_MAX_COUNT, strict=False)
+        calls = [EraseJobs([*part], at_ms, bool(tags), state.clocks) for part in parts]
         for call in calls:
             state = await channel.request(call, ErasureState)
         while state.sweeping and time.monotonic() < until_s:
-            state = await _ask_again(channel, call)
+            call, state = await _ask_again(channel, call, state)
         count += state.count
     # A backup knows that it must scrub only after its primary has swept, so an earlier answer proves nothing.
-    state = await _ask_again(channel, call)
+    call, state = await _ask_again(channel, call, state)
     while state.scrubbing and time.monotonic() < until_s:
-        state = await _ask_again(channel, call)
+        call, state = await _ask_again(channel, call, state)
     if call.refuses_jobs:
         await channel.request(replace(call, refuses_jobs=False), ErasureState)
     return ErasureReport(count, tuple(sorted({*silent, *state.scrubbing, *state.unreachable})))
 
 
-async def _ask_again(channel: Channel, call: EraseJobs) -> ErasureState:
+async def _ask_again(channel: Channel, call: EraseJobs, state: ErasureState) -> tuple[EraseJobs, ErasureState]:
     await asyncio.sleep(POLL_S)
-    return await channel.request(call, ErasureState)
+    call = call.with_new_members(state)
+    return call, await channel.request(call, ErasureState)
 
 
 async def _jobs_with_id(channel: Channel, job_id: str) -> list[JobId]:

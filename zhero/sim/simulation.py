@@ -163,7 +163,6 @@ class Simulation:
                 self.coverage,
                 self.disk_history,
                 shares_directory=self.shares_directory,
-                start_ms=self.start_ms,
             )
         self.observer: SimObserver = _AllObservers(self)
         self.addresses = self._draw_addresses()

@@ -48,7 +48,7 @@ from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
 from ..core.schema.tags import Tags, tag_headers
 from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import StepSpec
-from .environment.calendar import SKEW_MAX_MS, next_cron_time
+from .environment.calendar import next_cron_time
 from .features import ADDED_FEATURES, FEATURE_TASKS, RESCHEDULED_TASK, Feature
 from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, QUEUES, SimTask
 
@@ -297,8 +297,11 @@ class Workload:
                 self._long_delayed += answer.jobs
             if isinstance(call, Enqueue) and call.task == RESCHEDULED_TASK:
                 self._rescheduled.extend(answer.jobs[:1])
-        elif isinstance(answer, ErasureState) and answer.sweeping:
-            self._next_calls.append(call)
+        elif isinstance(answer, ErasureState) and isinstance(call, EraseJobs):
+            if not call.keys:
+                self._next_calls.append(EraseJobs([self._draw_erasure_key()], answer.wall_ms + 1, clocks=answer.clocks))
+            elif answer.sweeping:
+                self._next_calls.append(call.with_new_members(answer))
         elif isinstance(answer, JobList):
             self._delayed.extend([info.job for info in answer.jobs if info.state is JobState.DELAYED and info.attempt])
             next_runs = [it for it in answer.jobs if it.number and it.state is JobState.DELAYED and not it.attempt]
@@ -433,10 +436,12 @@ class Workload:
         return Enqueue(WORKFLOW_TASK, jobs, carried=self._tags(), steps=steps, result_step=result_step)
 
     def _erase(self, ids: IdSource) -> Call:
-        """Return a random call that erases a job or the jobs with some tags. Its time is that of the fastest clock."""
+        """Return the query with which an erasure begins. `record_answer` continues it."""
+        return EraseJobs()
+
+    def _draw_erasure_key(self) -> bytes:
         self._erased_tags = self._rng.choice(_TAGS)
-        key = key_of_job(self._pick_job()) if self._rng.random() < 0.4 else key_of_tags(self._erased_tags)
-        return EraseJobs([key], self._wall_clock_ms() + SKEW_MAX_MS)
+        return key_of_job(self._pick_job()) if self._rng.random() < 0.4 else key_of_tags(self._erased_tags)
 
     def _enqueue_rescheduled(self, ids: IdSource) -> Call:
         return self._build_enqueue([ids.take()], self._rng.choice((0, self._rng.randint(1, 8_000))), RESCHEDULED_TASK)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.erasures import erasure_at
 from zhero.codec.values import encode
 from zhero.core.limits import MIB
 from zhero.core.rules.erasures import Erasures, key_of_job, key_of_tags
@@ -26,7 +27,7 @@ from zhero.runtime.clock import Clock
 NOW_MS = int(time.time() * 1000)
 MARKER = "m4rker"
 ACME = (("tenant", MARKER),)
-ERASURE = Erasures().adding([(key_of_tags(ACME), NOW_MS)])
+ERASURE = Erasures().adding([erasure_at(key_of_tags(ACME), NOW_MS)])
 Open = Callable[..., Archive]
 
 
@@ -125,14 +126,16 @@ def test_erasure_removes_the_traces_of_rows_that_were_deleted_before(open_archiv
 @pytest.mark.parametrize("is_late", [True, False])
 def test_erasure_removes_only_its_jobs(open_archive: Open, on_disk: bool, is_late: bool) -> None:
     archive = open_archive(on_disk)
-    erasures = ERASURE.adding([(key_of_job(JobId(1)), NOW_MS), (key_of_tags((("a", "1"), ("b", "2"))), NOW_MS)])
+    erasures = ERASURE.adding(
+        [erasure_at(key_of_job(JobId(1)), NOW_MS), erasure_at(key_of_tags((("a", "1"), ("b", "2"))), NOW_MS)]
+    )
     assert archive.erase(erasures if is_late else Erasures())
     write(archive, attempt(1), attempt(2, tenant=MARKER, user="7"), attempt(3, a="1", b="2", c="3"))
     write(archive, attempt(4), attempt(5, a="1"), attempt(6, enqueued_at_ms=NOW_MS + 500, tenant=MARKER))
     write(archive, attempt(7, spared_ms=NOW_MS, tenant=MARKER))
     assert is_late or archive.erase(erasures)
     assert jobs_in(archive) == [4, 5, 6, 7]
-    assert archive.erase(erasures.adding([(key_of_tags(ACME), NOW_MS + 600)]))
+    assert archive.erase(erasures.adding([erasure_at(key_of_tags(ACME), NOW_MS + 600)]))
     assert jobs_in(archive) == [4, 5]
 
 
@@ -172,7 +175,7 @@ def test_only_a_new_erasure_rewrites_the_file(open_archive: Open, monkeypatch: p
     monkeypatch.setattr(archive_module, "FREE_MIN_BYTES", 1 << 60)
     assert open_archive().erase(ERASURE)
     with pytest.raises(ArchiveUnavailable, match="no space for an erasure"):
-        open_archive().erase(ERASURE.adding([(key_of_job(JobId(1)), NOW_MS)]))
+        open_archive().erase(ERASURE.adding([erasure_at(key_of_job(JobId(1)), NOW_MS)]))
 
 
 def test_many_children_are_listed_in_pages(open_archive: Open) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import os
 
+from tests.support.erasures import erasure_at
 from tests.support.markers import files_with
 from zhero.core.rules.erasures import Erasures, key_of_job, key_of_tags
 from zhero.core.schema.ids import JobId
@@ -15,7 +16,9 @@ from zhero.runtime.inbox.reader import InboxReader
 
 ACME, OTHER = (("tenant", "acme"),), (("tenant", "acme2"),)
 ERASED_AT_MS = 1_000
-ERASURES = Erasures().adding([(key_of_tags(ACME), ERASED_AT_MS), (key_of_job(JobId(4)), ERASED_AT_MS)])
+ERASURES = Erasures().adding(
+    [erasure_at(key_of_tags(ACME), ERASED_AT_MS), erasure_at(key_of_job(JobId(4)), ERASED_AT_MS)]
+)
 
 
 def write(inbox, jobs, tags, at_ms=ERASED_AT_MS):

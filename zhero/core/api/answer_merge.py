@@ -202,6 +202,7 @@ def _merge_erasures(states: list[ErasureState], unreachable: list[str]) -> Erasu
         sorted(_flatten([state.sweeping for state in states])),
         sorted(_flatten([state.scrubbing for state in states])),
         unreachable,
+        sorted([clock for state in states for clock in state.clocks]),
     )
 
 

@@ -16,7 +16,6 @@ from itertools import batched
 
 from ..dispatch.erase import erase_jobs, with_parts
 from ..dispatch.worker.local_worker import LocalWorker
-from ..dynamic_schedules.records import ScheduleCodec
 from ..effect_buffer import EffectBuffer
 from ..jobs.erased import Matcher
 from ..journal.writer import JournalWriter
@@ -25,9 +24,9 @@ from ..readiness import Readiness
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import BackupRole, Role
-from ..rules.erasures import KEY_BYTES
+from ..rules.erasures import KEY_BYTES, call_time_ms
 from ..rules.releases import Feature
-from ..rules.validation import is_valid_override
+from ..rules.validation import are_valid_numbers
 from ..schema.entries import Erased
 from ..schema.erasures import ERASURE_NAME, KEYS_MAX_COUNT, REFUSAL_MS, EraseJobs, ErasureState
 from ..schema.ids import JobId
@@ -65,7 +64,6 @@ class Eraser:
         worker: LocalWorker,
         journal: JournalWriter,
         effects: EffectBuffer,
-        schedules: ScheduleCodec,
         has_all_jobs: Callable[[], bool],
     ) -> None:
         self._members = members
@@ -77,7 +75,6 @@ class Eraser:
         self._worker = worker
         self._journal = journal
         self._effects = effects
-        self._schedules = schedules
         self._has_all_jobs = has_all_jobs
         self._known = self._table.erasures
         self._sweep: Iterator[object] | None = None
@@ -86,12 +83,12 @@ class Eraser:
         self._last_indexes: dict[ShardId, int] = {}  # of the `Erased` entries that ended the latest sweep
         self._outdated: list[Replica] = []  # the replicas whose primaries have reported no sweep since an erasure
         self._scrub_at_ms: int | None = None
-        self._counts = Counter[int]()  # by the time of the erasure
+        self._counts = Counter[int]()  # by the version of the erasure
         self._now_ms = 0
         shards.watch_imports(self._check_import)
 
     def _matcher(self) -> Matcher:
-        return Matcher(self._table.erasures, self._members.pauses.wall_clock_offset_ms, self._schedules)
+        return Matcher(self._table.erasures, self._members.pauses.wall_clock_offset_ms)
 
     # --- the call -----------------------------------------------------------------------------------------------------
 
@@ -100,7 +97,7 @@ class Eraser:
         if problem := self._members.lacking(Feature.ERASURES):
             return Refused(Refusal.NOT_UPGRADED, problem)
         has_valid_keys = len(call.keys) <= KEYS_MAX_COUNT and all(len(key) == KEY_BYTES for key in call.keys)
-        if not (has_valid_keys and is_valid_override(_record(b"", call.at_ms))):
+        if not (has_valid_keys and are_valid_numbers(call.at_ms, *[wall_ms for _, wall_ms in call.clocks])):
             return Refused(Refusal.PARAMS_INVALID, "the keys or the time of an erasure are out of range")
         return None
 
@@ -108,17 +105,27 @@ class Eraser:
         """Store the erasures of a query, and return this node's progress."""
         if (refused := self.check(call)) is not None:
             return refused
-        wall_ms, name = self._members.pauses.wall_clock_ms(now_ms), self._members.local.info.name
+        wall_ms, local = self._members.pauses.wall_clock_ms(now_ms), self._members.local
+        # This query may arrive after the call has returned, so the present time is no substitute for the moment.
+        moment_ms = dict(call.clocks).get(local.incarnation.node)
         self._notice_erasures(must_block=True)
-        self._table.merge([_record(key, call.at_ms) for key in call.keys], wall_ms)
+        if moment_ms is not None:
+            self._table.merge_erasures([_record(key, call.at_ms, moment_ms) for key in call.keys], wall_ms)
         # While the caller waits, a job may still start, so the other jobs need not wait for the sweep.
         self._notice_erasures(must_block=False)
         erasing = self._admission.erasing | dict.fromkeys(call.keys, (now_ms + REFUSAL_MS) * call.refuses_jobs)
         self._admission.erasing = {key: until_ms for key, until_ms in erasing.items() if until_ms > now_ms}
         self._notice_replicas(now_ms)
-        is_swept = self._sweep is None and not self._is_sweep_due and self._have_backups_swept()
+        is_stored = moment_ms is not None or not call.keys
+        is_swept = is_stored and self._sweep is None and not self._is_sweep_due and self._have_backups_swept()
         is_scrubbed = is_swept and not self._journal.is_scrub_due
-        return ErasureState(wall_ms, self._counts[call.at_ms], [name] * (not is_swept), [name] * (not is_scrubbed))
+        return ErasureState(
+            max(wall_ms, self._table.erasures.latest_version),
+            self._counts[call.at_ms],
+            sweeping=[] if is_swept else [local.info.name],
+            scrubbing=[] if is_scrubbed else [local.info.name],
+            clocks=[(local.incarnation.node, wall_ms)],
+        )
 
     def _have_backups_swept(self) -> bool:
         indexes = self._last_indexes
@@ -193,10 +200,9 @@ class Eraser:
         for job, it in self._worker.assignments.in_flight.items():
             # Another primary's clock may differ. The start is a safe substitute, because it follows the enqueue.
             is_own = (shard_id := it.assigned_by or it.shard_id) is not None and shard_id.primary == local
-            at_ms = it.run.enqueued_at_ms if is_own else it.started_at_ms
-            header = it.run.header
-            wall_ms = max((at_ms or 0) + offset_ms, header.unique.called_at_ms if header.unique else 0)
-            if it.has_started and self._known.removes(job, header.carried, wall_ms):
+            carried = it.run.header.carried
+            at_ms = call_time_ms(carried, it.run.enqueued_at_ms) if is_own else it.started_at_ms or 0
+            if it.has_started and self._known.removes(job, carried, at_ms + offset_ms):
                 self._effects.stop(job, is_erased=True)
 
     def deadline_ms(self) -> int | None:
@@ -250,11 +256,11 @@ class Eraser:
             self._request_scrub(self._now_ms)
 
     def _erase(self, log: ShardLog, matcher: Matcher, jobs: tuple[JobId, ...]) -> None:
-        matched = [record for record in map(log.shard.jobs.find_record, jobs) if record and matcher.time_of(record)]
+        matched = [record for record in map(log.shard.jobs.find_record, jobs) if record and matcher.version_of(record)]
         if not matched:
             return
         self._counts.update(
-            [matcher.time_of(it) for it in matched if not (it.parent or is_bookkeeping(it.header.task))]
+            [matcher.version_of(it) for it in matched if not (it.parent or is_bookkeeping(it.header.task))]
         )
         while len(self._counts) > COUNTS_MAX_COUNT:
             del self._counts[min(self._counts)]
@@ -267,5 +273,5 @@ class Eraser:
         erase_jobs(log, records, self._now_ms)
 
 
-def _record(key: bytes, at_ms: int) -> LimitOverride:
-    return LimitOverride(ERASURE_NAME, key, at_ms=at_ms, is_reset=True)
+def _record(key: bytes, version: int, moment_ms: int) -> LimitOverride:
+    return LimitOverride(ERASURE_NAME, key, at_ms=version, is_reset=True, moment_ms=moment_ms)

@@ -106,15 +106,15 @@ class OverrideUpkeep:
             for member in others:
                 self._sync.supply(member, Occasion.LEAVING if is_leaving else Occasion.BACKUP)
 
-    def supply_owner(self, member: Incarnation) -> None:
+    def supply_owner(self, member: Incarnation, offset_ms: int | None) -> None:
         """Send the table to a member that asks about the delayed shard, before this node replies."""
         if self._table.hash:
-            self._sync.supply(self._member_list.members[member], Occasion.OWNER)
+            self._sync.supply(self._member_list.members[member], Occasion.OWNER, offset_ms)
 
-    def supply_erasures(self, member: Incarnation) -> None:
+    def supply_erasures(self, member: Incarnation, offset_ms: int | None) -> None:
         """Send the table to a member that asks about any shard, before this node replies, if it has erasures."""
         if self._table.erasures:
-            self._sync.supply(self._member_list.members[member], Occasion.ERASURES)
+            self._sync.supply(self._member_list.members[member], Occasion.ERASURES, offset_ms)
 
     def report(self, override: LimitOverride, now_ms: int, *, has_expired: bool = False) -> None:
         """Emit the event for a change. Only one member does, so that the log has one line for each change."""

@@ -17,6 +17,7 @@ from ..dispatch.primary.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
 from ..jobs.unique import can_run, is_newer, is_void
 from ..limits import DURATION_MAX_MS
+from ..rules.erasures import called_after
 from ..rules.merged_enqueues import own_carried
 from ..rules.policies import shape_of
 from ..rules.search import is_suspension
@@ -224,7 +225,8 @@ class _Batch:
         # The generation must not go back, because the steps would get the keys of an earlier one.
         if continuation := dict(self._shard.jobs.header_of(job).carried).get(CONTINUATION_HEADER):
             header = replace(header, carried=with_continuation(header.carried, continuation))
-        return Replaced(job, params, due_at_ms, header=header)
+        carried = called_after(header.carried, self._now_ms - self._shard.jobs.record_of(job).enqueued_at_ms)
+        return Replaced(job, params, due_at_ms, header=header.with_carried(carried))
 
 
 def is_duplicate_retry(shard: Shard, record: JobRecord, now_ms: int) -> bool:

@@ -15,6 +15,7 @@ from ..schema.ids import cleanup_job_id, display_id
 from ..schema.payloads import CarriedHeaders
 from ..schema.records import JobRecord
 from ..schema.scheduled_runs import SCHEDULED_RUN_HEADER, scheduled_run_of
+from ..schema.tags import CALLED_AFTER_HEADER
 from ..schema.values import STEP_RECORD_PREFIX, Outcome, Status
 from ..schema.workflows import PROVISIONAL
 
@@ -52,7 +53,7 @@ def _cleanup_job(shard: Shard, record: JobRecord, at_ms: int) -> Put:
 
 def _inherited(carried: CarriedHeaders) -> CarriedHeaders:
     """Return the headers that a replay must see again. A scheduled run keeps its time, but not its deadline."""
-    headers = dict([pair for pair in carried if pair != PROVISIONAL])
+    headers = dict([pair for pair in carried if pair != PROVISIONAL and pair[0] != CALLED_AFTER_HEADER])
     if (times := scheduled_run_of(carried)) is not None:
         headers[SCHEDULED_RUN_HEADER] = times._replace(start_by_ms=0).text
     return tuple(headers.items())

@@ -18,7 +18,7 @@ from ..dispatch.occurrences import drop_silently, give_up_retries, is_failing_fo
 from ..effect_buffer import EffectBuffer
 from ..membership.overrides import Overrides
 from ..replication.log import ShardLog
-from ..rules.erasures import is_recent, spared
+from ..rules.erasures import call_time_ms, called_after, is_recent, spared
 from ..schema.entries import CancelRequested, Put
 from ..schema.events import OccurrenceSkipped
 from ..schema.ids import JobId, keyed_id
@@ -124,9 +124,20 @@ class DynamicScheduler:
         tags = record.definition.tags
         earlier = [labels_of(row.header.carried) for row in rows if tags_of(row.header.carried) == tags]
         labels = earlier[-1] if earlier else tag_headers(tags)
-        if not earlier and is_recent(at_ms := self._overrides.erasures.latest_of_tags(labels), self._wall_ms(now_ms)):
-            labels = spared(labels, at_ms)
-        return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name, carried=labels)
+        version = 0 if earlier else self._overrides.erasures.latest_of_tags(labels)
+        if is_recent(version, self._wall_ms(now_ms)):
+            labels = spared(labels, version)
+        # Each run replaces the row, but an erasure needs the time of the call that has defined the schedule.
+        carried = labels and called_after(labels, self._defined_at_ms(record, rows, now_ms) - now_ms)
+        return Header(SCHEDULE_TASK, announce=False, result_ttl_ms=0, key=name, carried=carried)
+
+    def _defined_at_ms(self, record: ScheduleRecord, rows: list[JobRecord], now_ms: int) -> int:
+        """Return when a schedule got its definition. Its version cannot show that, because it is from any clock."""
+        for row in rows:
+            stored = self._codec.decode(row.params, self._wall_ms(row.enqueued_at_ms))
+            if stored is not None and stored.record.definition == record.definition:
+                return call_time_ms(row.header.carried, row.enqueued_at_ms)
+        return now_ms
 
     def remove_by_row(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Remove the schedule of which `job` is a row. Return False if `job` is any other job."""

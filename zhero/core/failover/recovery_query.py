@@ -215,7 +215,7 @@ class RecoveryQueries:
         query.required = dict.fromkeys(required, now_ms)
         self._queries[self._last_ref] = query
         self._check_at_ms = now_ms  # With no other members, the query is complete at once.
-        message = QueryAssignments(self._last_ref, key, logs=logs, marks=[*marks])
+        message = QueryAssignments(self._last_ref, key, logs=logs, marks=[*marks], at_ms=now_ms)
         query.known_logs.update(self._context.known_to(replace(message, logs=[])))
         if copy is not None:
             message.next_index, message.copy = copy.info.last_index + 1, copy.info

@@ -3,11 +3,10 @@
 from collections.abc import Iterator
 from itertools import batched
 
-from ..dynamic_schedules.records import ScheduleCodec
-from ..rules.erasures import Erasures, spared_until_ms
+from ..rules.erasures import Erasures, call_time_ms, spared_version
 from ..schema.ids import JobId
+from ..schema.payloads import CarriedHeaders
 from ..schema.records import Chunk, JobRecord, StoredResult
-from ..schema.stored_as_jobs import SCHEDULE_TASK
 from ..schema.values import Header
 from .shard import Shard
 
@@ -26,39 +25,34 @@ class Matcher:
         offset_ms: The node's wall clock minus its engine clock.
     """
 
-    def __init__(self, erasures: Erasures, offset_ms: int, schedules: ScheduleCodec) -> None:
-        self._schedules = schedules
+    def __init__(self, erasures: Erasures, offset_ms: int) -> None:
         self._erasures = erasures
         self._offset_ms = offset_ms
 
-    def time_of(self, record: JobRecord) -> int:
-        """Return the time of the erasure that removes a job, or 0. A workflow or a broadcast takes its parts along."""
-        step, enqueued_at_ms = record.header.step, record.enqueued_at_ms + self._offset_ms
-        enqueued_at_ms = max(enqueued_at_ms, record.called_at_ms)  # A later call may have replaced the arguments.
-        if record.header.task == SCHEDULE_TASK and self.may_match(record.header):
-            # Each run replaces the row, so the time that counts is that of the schedule's definition.
-            request = self._schedules.decode(record.params, enqueued_at_ms)
-            enqueued_at_ms = enqueued_at_ms if request is None else request.record.definition.version
+    def version_of(self, record: JobRecord) -> int:
+        """Return the version of the erasure that removes a job, or 0. A workflow or broadcast takes its parts along."""
+        step, carried = record.header.step, record.header.carried
         if step is None:
-            return self._erasures.time_of(record.parent or record.job, record.header.carried, enqueued_at_ms)
-        return max(
-            self._erasures.time_of(job, record.header.carried, enqueued_at_ms) for job in (record.job, step.flow)
-        )
+            return self._version_of(record.parent or record.job, carried, record.enqueued_at_ms)
+        return max(self._version_of(job, carried, record.enqueued_at_ms) for job in (record.job, step.flow))
+
+    def _version_of(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> int:
+        return self._erasures.version_of(job, carried, call_time_ms(carried, enqueued_at_ms) + self._offset_ms)
 
     def may_match(self, header: Header) -> bool:
-        return bool(header.carried) and self._erasures.latest_of_tags(header.carried) > spared_until_ms(header.carried)
+        return bool(header.carried) and self._erasures.latest_of_tags(header.carried) > spared_version(header.carried)
 
     def _removes_result(self, result: StoredResult) -> bool:
-        return self._erasures.removes(result.job, result.labels, result.at_ms - result.age_ms + self._offset_ms)
+        return self._version_of(result.job, result.labels, result.at_ms - result.age_ms) > 0
 
     def touches(self, chunk: Chunk) -> bool:
         """Return whether a chunk has an erased job or result."""
-        if any(map(self.time_of, (*chunk.records, *chunk.dead))) or any(map(self._removes_result, chunk.results)):
+        if any(map(self.version_of, (*chunk.records, *chunk.dead))) or any(map(self._removes_result, chunk.results)):
             return True
         headers = {number.to_bytes(4): header for number, header in enumerate(chunk.headers)}
         prefixes, by_job = {key for key, header in headers.items() if self.may_match(header)}, self._erasures.by_job
         return bool(prefixes or by_job) and any(
-            self._erasures.removes(job, headers[packed[:4]].carried, int.from_bytes(packed[4:10]) + self._offset_ms)
+            self._version_of(job, headers[packed[:4]].carried, int.from_bytes(packed[4:10]))
             for job, packed in (*chunk.ready, *chunk.delayed)
             if packed[:4] in prefixes or job in by_job
         )
@@ -71,14 +65,14 @@ class Matcher:
             yield []
 
     def candidates(self, shard: Shard) -> Iterator[list[JobId]]:
-        """Yield the unfinished and failed jobs that may be erased. `time_of` decides."""
+        """Yield the unfinished and failed jobs that may be erased. `version_of` decides."""
         store, prefixes = shard.jobs, set[bytes]()
         yield from self._prefixes(shard, prefixes)
         packed = [*store.ready, *store.delayed] if prefixes else []
         recorded = [*store.recorded_jobs(), *store.dead]
         # Running jobs go first, because they can enqueue further jobs.
         for jobs in batched(dict.fromkeys([*recorded, *self._erasures.by_job]), RECORDS_COUNT, strict=False):
-            yield [job for job in jobs if (record := store.find_record(job)) is not None and self.time_of(record)]
+            yield [job for job in jobs if (record := store.find_record(job)) is not None and self.version_of(record)]
         for first in range(0, len(packed), PACKED_COUNT):
             ready, delayed = store.ready, store.delayed
             yield [  # A job that is no longer packed has got a record, or has finished.
@@ -92,9 +86,7 @@ class Matcher:
         store = shard.results
         for jobs in batched(store.with_outcomes(), RECORDS_COUNT, strict=False):
             sources = [(job, source) for job in jobs if (source := store.source_of(job)) is not None]
-            yield [
-                job for job, (labels, at_ms) in sources if self._erasures.removes(job, labels, at_ms + self._offset_ms)
-            ]
+            yield [job for job, (labels, at_ms) in sources if self._version_of(job, labels, at_ms)]
 
     def clear_headers(self, shard: Shard) -> Iterator[list[JobId]]:
         """Remove the erased tags from the shard's table of headers, unless a job still has them."""

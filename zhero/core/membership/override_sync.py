@@ -5,19 +5,23 @@
    the table arrives before the shard or the reply that follows it.
 3. Each heartbeat has the hash of the sender's table. If it keeps differing, the receiver requests the buckets that
    differ, one part at a time and from one member at a time.
+
+The sender converts the moment of each erasure to the receiver's clock. It uses an offset that it has measured on
+messages from the receiver. Their transit time can only make the moment earlier, which spares a job in doubt, and the
+delay of the sender's own message has no effect.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import field
+from dataclasses import field, replace
 from enum import Enum, auto
 
 from ..effect_buffer import EffectBuffer
 from ..lazy_dataclass import dataclass
 from ..limits import OVERRIDES_PAGE_COUNT
 from ..rules.erasures import Erasures
-from ..rules.validation import is_valid_override
+from ..rules.validation import are_valid_numbers, is_valid_override
 from ..schema.events import PeerMisbehaved
 from ..schema.members import Incarnation
 from ..schema.overrides import (
@@ -29,11 +33,17 @@ from ..schema.overrides import (
     in_pages,
 )
 from .member_list import Member, MemberList
+from .overrides import is_erasure
 
 REQUEST_DELAY_MS = 1_000
 """How long the hashes must differ before a request. A change that is on its way makes them differ briefly."""
 REQUEST_TIMEOUT_MS = 10_000
 """How long a member may take to reply, before another member is asked."""
+
+
+def offset_of_request(sent_at_ms: int, now_ms: int) -> int | None:
+    """Return the local clock minus that of a request's sender, plus the transit time. Return None if it is unknown."""
+    return now_ms - sent_at_ms if sent_at_ms and are_valid_numbers(sent_at_ms) else None
 
 
 class Occasion(Enum):
@@ -86,6 +96,11 @@ class OverrideSync:
     def _peer(self, member: Incarnation) -> _Peer:
         return self._peers.get(member) or self._peers.setdefault(member, _Peer())
 
+    @property
+    def is_requesting(self) -> bool:
+        """Whether this node awaits records that it may lack."""
+        return self._request is not None
+
     def forget_member(self, member: Incarnation) -> None:
         self._peers.pop(member, None)
         if self._request is not None and self._request.member == member:
@@ -105,8 +120,12 @@ class OverrideSync:
         """Send a new member the overrides of whole limits. One that limits a task concerns every member's shard."""
         self._send(member, self._table.of_limits.values())
 
-    def supply(self, member: Member, occasion: Occasion) -> None:
-        """Send the whole table to a member, unless the member has it or has already got it for this reason."""
+    def supply(self, member: Member, occasion: Occasion, offset_ms: int | None = None) -> None:
+        """Send the whole table to a member, unless the member has it or has already got it for this reason.
+
+        Args:
+            offset_ms: The `offset_of_request` of the message that gives the occasion.
+        """
         peer = self._peer(member.incarnation)
         if occasion is Occasion.ERASURES and peer.erasures is not self._table.erasures:
             peer.erasures = self._table.erasures
@@ -114,12 +133,27 @@ class OverrideSync:
         if occasion not in peer.occasions:
             peer.occasions.add(occasion)
             if peer.hash != self._table.hash:
-                self._send(member, self._table)
+                is_complete = self._send(member, self._table, offset_ms)
+                if occasion is Occasion.ERASURES and not is_complete:
+                    peer.occasions.discard(occasion)
 
-    def _send(self, member: Member, records: Iterable[LimitOverride]) -> None:
+    def _send(self, member: Member, records: Iterable[LimitOverride], offset_ms: int | None = None) -> bool:
+        """Send records, and return False if the erasures among them were omitted."""
+        # The smallest offset includes the least transit time.
+        offset_ms = min([it for it in (offset_ms, member.clock_offset_ms) if it is not None], default=None)
+        is_complete = True
         for page in in_pages(records):
-            size = sum(map(estimate_override_bytes, page))
-            self._effects.send_reliable(member.incarnation, OverrideUpdates(page), size)
+            if offset_ms is None:
+                converted = [record for record in page if not is_erasure(record)]
+            else:  # Both clocks are rounded, which must not make a moment later either.
+                converted = _shifted(page, -self._member_list.pauses.wall_clock_offset_ms - offset_ms - 1)
+            is_complete &= len(converted) == len(page)
+            if converted:
+                size = sum(map(estimate_override_bytes, converted))
+                self._effects.send_reliable(member.incarnation, OverrideUpdates(converted), size)
+        if not is_complete:
+            self._effects.send_reliable(member.incarnation, OverrideUpdates([], omits_erasures=True))
+        return is_complete
 
     def handle_request(self, sender: Incarnation, message: GetOverrides, now_ms: int) -> None:
         """Send the next buckets that differ from those of the sender."""
@@ -131,7 +165,7 @@ class OverrideSync:
             if hashes[number] != message.hashes[number]:
                 records += self._table.bucket(number)
             number += 1
-        self._send(self._member_list.members[sender], records)
+        self._send(self._member_list.members[sender], records, offset_of_request(message.at_ms, now_ms))
         self._effects.send_reliable(sender, OverrideUpdates([], next_bucket=number))
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -153,7 +187,7 @@ class OverrideSync:
 
     def _request_part(self, member: Incarnation, table_hash: int, first_bucket: int, now_ms: int) -> None:
         self._request = _Request(member, table_hash, now_ms + REQUEST_TIMEOUT_MS)
-        message = GetOverrides(self._table.bucket_hashes(), first_bucket)
+        message = GetOverrides(self._table.bucket_hashes(), first_bucket, now_ms)
         self._effects.send_reliable(member, message, 9 * BUCKET_COUNT)
 
     def handle_updates(self, sender: Incarnation, message: OverrideUpdates, now_ms: int) -> None:
@@ -161,8 +195,10 @@ class OverrideSync:
         valid = [*filter(is_valid_override, message.overrides)]
         if len(valid) < len(message.overrides):
             self._effects.emit(PeerMisbehaved(sender, "the peer sent invalid overrides of limits"))
-        self._table.merge(valid, self._member_list.pauses.wall_clock_ms(now_ms))
-        request = self._request
+        pauses, request = self._member_list.pauses, self._request
+        self._table.merge(_shifted(valid, pauses.wall_clock_offset_ms), pauses.wall_clock_ms(now_ms))
+        if message.omits_erasures and request is None:  # Otherwise the sender's hash leads to a request.
+            self._request_part(sender, 0, 0, now_ms)
         if message.next_bucket <= 0 or request is None or request.member != sender:
             return
         if message.next_bucket < BUCKET_COUNT:
@@ -170,3 +206,8 @@ class OverrideSync:
         else:
             peer, self._request = self._peer(sender), None
             peer.merged_hash, peer.differs_since_ms = request.hash, None
+
+
+def _shifted(records: list[LimitOverride], offset_ms: int) -> list[LimitOverride]:
+    """Return the records with the moments of the erasures on another clock."""
+    return [replace(it, moment_ms=max(1, it.moment_ms + offset_ms)) if it.moment_ms else it for it in records]

@@ -16,7 +16,7 @@ from hashlib import blake2b
 from heapq import heapify, heappop, heappush
 
 from ..limits import OVERRIDES_MAX_COUNT
-from ..rules.erasures import KEY_BYTES, Erasures
+from ..rules.erasures import KEY_BYTES, Erasure, Erasures
 from ..rules.overrides import is_active, rank, split_name
 from ..rules.policies import pool_value
 from ..schema.constraints import PoolKey
@@ -39,6 +39,10 @@ EXPIRED_AT_ONCE_COUNT = 500
 def key_of(override: LimitOverride) -> PoolKey:
     """Return what identifies an override: the key of its permit pool, or the limit's name and `NO_KEY`."""
     return override.name, pool_value(override.key)
+
+
+def is_erasure(record: LimitOverride) -> bool:
+    return record.name == ERASURE_NAME and record.is_reset and len(record.key) == KEY_BYTES
 
 
 def _hash(data: str) -> int:
@@ -83,7 +87,7 @@ class Overrides:
         self.of_keys: dict[str, dict[bytes, LimitOverride]] = {}
         self.active_count = self.hash = 0
         self.changed: dict[PoolKey, None] = {}
-        self.erasures, self._new_erasures = Erasures(), list[tuple[bytes, int]]()
+        self.erasures, self._new_erasures = Erasures(), list[tuple[bytes, Erasure]]()
         self._expiries: list[tuple[int, PoolKey]] = []  # a heap, which may include replaced overrides
         self._unwritten: dict[PoolKey, LimitOverride] = {}  # the records that the journal lacks
         self._dropped_count = 0  # the dropped tombstones that the journal still has
@@ -158,6 +162,14 @@ class Overrides:
         if self._new_erasures:
             self.erasures, self._new_erasures = self.erasures.adding(self._new_erasures), []
 
+    def merge_erasures(self, records: list[LimitOverride], wall_ms: int) -> None:
+        """Store the erasures of a call. Their moments are exact, and replace those that a member has estimated."""
+        for record in records:
+            previous = self.latest(key := key_of(record))
+            if previous is not None and previous.at_ms == record.at_ms and previous.moment_ms < record.moment_ms:
+                self._remove(self._buckets[_bucket_number(key)], key)
+        self.merge(records, wall_ms)
+
     def copy_to_other_names(self, wall_ms: int) -> None:
         """Apply the current renames to the stored records."""
         self.merge([item for item in self if self._renames.other_names(split_name(item.name)[0])], wall_ms)
@@ -171,6 +183,9 @@ class Overrides:
             return
         if will_be_active and self.active_count >= STORED_ACTIVE_MAX_COUNT and self.active(key) is None:
             return
+        if is_erasure(override):  # It stands for the earlier erasures of its key too.
+            moment_ms = max(override.moment_ms or override.at_ms, previous.moment_ms if previous else 0)
+            override = override if moment_ms == override.moment_ms else replace(override, moment_ms=moment_ms)
         self._deactivate(key)
         self._remove(bucket, key)
         bucket.records[key] = self._unwritten[key] = override
@@ -194,9 +209,9 @@ class Overrides:
 
     def _add_tombstone(self, bucket: _Bucket, key: PoolKey) -> None:
         record = bucket.records[key]
-        if is_erasure := record.name == ERASURE_NAME and record.is_reset and len(record.key) == KEY_BYTES:
-            self._new_erasures.append((record.key, record.at_ms))
-        tombstones = bucket.erasures if is_erasure else bucket.tombstones
+        if is_erasure(record):
+            self._new_erasures.append((record.key, Erasure(record.at_ms, record.moment_ms)))
+        tombstones = bucket.erasures if is_erasure(record) else bucket.tombstones
         tombstones[key] = record
         if len(tombstones) > BUCKET_TOMBSTONES_MAX_COUNT:
             # Every member drops the same one, so their hashes stay equal.

@@ -1,8 +1,12 @@
 """Which jobs an erasure removes.
 
-An erasure names some tags, or one job, and a time on the wall clock. It removes the matching jobs that were enqueued
-until then. That time is the latest of the members' clocks, so a later job can seem older on a member whose clock is
-behind. Such a job gets the header `AFTER_ERASURE_HEADER` when it is accepted, and is spared whatever its time.
+An erasure names some tags, or one job, and removes the matching jobs that were enqueued until its *moment*. The clocks
+of two hosts are never compared: each member stores the moment on its own wall clock, and the times of a job are
+converted whenever it moves to another member.
+
+The *version* identifies an erasure on all members. A job that is known to follow it has the version in the header
+`AFTER_ERASURE_HEADER`, and is spared whatever its time. That protects an imported job, which keeps its old time, and
+the history entry on a worker, whose time is not converted.
 
 Erasures are stored for good, so they contain only digests of the tags.
 """
@@ -14,21 +18,22 @@ from dataclasses import field, replace
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import combinations, compress
+from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.payloads import CarriedHeaders
 from ..schema.requests import Enqueue, JobOverrides
-from ..schema.tags import AFTER_ERASURE_HEADER, TAGS_MAX_COUNT, Tags, labels_of, tags_of
+from ..schema.tags import AFTER_ERASURE_HEADER, CALLED_AFTER_HEADER, TAGS_MAX_COUNT, Tags, labels_of, tags_of
 from ..schema.values import Header
 
 KEY_BYTES = 17
 """The size of the key of an erasure: one byte for its kind, and a digest or a job id."""
 CLOCKS_APART_MAX_MS = 86_400_000
-"""For how long after an erasure the matching jobs get the header. No member's clock may be further behind."""
+"""For how long after an erasure the matching jobs get the header."""
 _TAGS, _JOB = b"t", b"j"
-_TIME_MAX_LENGTH = 19
-"""The digits in the time of a header. A longer one is ignored."""
+_NUMBER_MAX_LENGTH = 19
+"""The characters of a number in a header. A longer one is ignored."""
 
 
 def key_of_tags(tags: Tags) -> bytes:
@@ -51,46 +56,76 @@ def _keys_of_subsets(tags: Tags) -> list[bytes]:
     return [key_of_tags(part) for count in range(1, len(tags) + 1) for part in combinations(tags, count)]
 
 
+class Erasure(NamedTuple):
+    """The latest erasure of one key.
+
+    Attributes:
+        version: Equal on all members, and higher than the versions of earlier erasures.
+        moment_ms: A time during the call, on this host's wall clock. If in doubt, it is earlier.
+    """
+
+    version: int = 0
+    moment_ms: int = 0
+
+    def merged(self, other: Erasure) -> Erasure:
+        return Erasure(max(self.version, other.version), max(self.moment_ms, other.moment_ms))
+
+
+NO_ERASURE = Erasure()
+
+
 @dataclass(frozen=True, slots=True)
 class Erasures:
-    """The time of the latest erasure for each key. An instance never changes, so any thread may read it."""
+    """The latest erasure for each key. An instance never changes, so any thread may read it.
 
-    by_tags: dict[bytes, int] = field(default_factory=dict[bytes, int])
-    by_job: dict[JobId, int] = field(default_factory=dict[JobId, int])
+    Attributes:
+        latest_version: The highest version of all.
+    """
+
+    by_tags: dict[bytes, Erasure] = field(default_factory=dict[bytes, Erasure])
+    by_job: dict[JobId, Erasure] = field(default_factory=dict[JobId, Erasure])
+    latest_version: int = 0
 
     def __bool__(self) -> bool:
         return bool(self.by_tags or self.by_job)
 
-    def adding(self, erasures: Iterable[tuple[bytes, int]]) -> Erasures:
-        """Return a copy with further erasures, each a key and a time."""
-        by_tags, by_job = {**self.by_tags}, {**self.by_job}
-        for key, at_ms in erasures:
+    def adding(self, erasures: Iterable[tuple[bytes, Erasure]]) -> Erasures:
+        """Return a copy with further erasures, each after its key."""
+        by_tags, by_job, latest_version = {**self.by_tags}, {**self.by_job}, self.latest_version
+        for key, erasure in erasures:
+            latest_version = max(latest_version, erasure.version)
             if key.startswith(_JOB):
                 job = JobId(int.from_bytes(key[1:]))
-                by_job[job] = max(at_ms, by_job.get(job, 0))
+                by_job[job] = by_job[job].merged(erasure) if job in by_job else erasure
             else:
-                by_tags[key] = max(at_ms, by_tags.get(key, 0))
-        return Erasures(by_tags, by_job)
+                by_tags[key] = by_tags[key].merged(erasure) if key in by_tags else erasure
+        return Erasures(by_tags, by_job, latest_version)
+
+    def _of_tags(self, carried: CarriedHeaders) -> list[Erasure]:
+        if not (self.by_tags and carried):
+            return []
+        return [self.by_tags[key] for key in keys_matching(carried) if key in self.by_tags]
 
     def latest_of_tags(self, carried: CarriedHeaders) -> int:
-        """Return the time of the latest erasure that matches the tags among these headers, or 0."""
-        if not (self.by_tags and carried):
-            return 0
-        return max([self.by_tags.get(key, 0) for key in keys_matching(carried)], default=0)
+        """Return the version of the latest erasure that matches the tags among these headers, or 0."""
+        return max(self._of_tags(carried), default=NO_ERASURE).version
 
-    def removes(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> bool:
+    def removes(self, job: JobId, carried: CarriedHeaders, called_at_ms: int) -> bool:
         """Return whether a job is erased.
 
         Args:
             carried: The job's carried headers, or at least its labels.
-            enqueued_at_ms: When the job was enqueued, on the wall clock.
+            called_at_ms: When the job got its data, on this host's wall clock. See `call_time_ms`.
         """
-        return self.time_of(job, carried, enqueued_at_ms) > 0
+        return self.version_of(job, carried, called_at_ms) > 0
 
-    def time_of(self, job: JobId, carried: CarriedHeaders, enqueued_at_ms: int) -> int:
-        """Like `removes`, but return the time of the erasure, or 0."""
-        at_ms = max(self.latest_of_tags(carried), self.by_job.get(job, 0))
-        return at_ms if at_ms and at_ms >= enqueued_at_ms and at_ms > spared_until_ms(carried) else 0
+    def version_of(self, job: JobId, carried: CarriedHeaders, called_at_ms: int) -> int:
+        """Like `removes`, but return the version of the erasure, or 0."""
+        version = 0
+        for erasure in (*self._of_tags(carried), self.by_job.get(job, NO_ERASURE)):
+            if erasure.version > version and erasure.moment_ms >= called_at_ms:
+                version = erasure.version
+        return version if version and version > spared_version(carried) else 0
 
     def rest_of(self, call: Enqueue, called_at_ms: int) -> Enqueue | None:
         """Return a stored call without its erased jobs, `call` itself if it has none, or None if no job remains."""
@@ -108,41 +143,55 @@ class Erasures:
 
     def spare_header(self, header: Header) -> Header:
         """Return a header whose tags these erasures do not match, whatever the time of its job."""
-        at_ms = self.latest_of_tags(header.carried)
-        return header.with_carried(spared(header.carried, at_ms)) if at_ms else header
+        version = self.latest_of_tags(header.carried)
+        return header.with_carried(spared(header.carried, version)) if version else header
 
     def spare(self, call: Enqueue, wall_ms: int) -> Enqueue:
         """Return a call whose jobs these erasures do not remove, whichever clock judges them."""
         own = [] if call.merged is None else call.merged.carried
-        by_job = [self.by_job.get(job, 0) for job, _ in call.jobs] if call.keyed else []
-        at_ms = max([*map(self.latest_of_tags, own or [call.carried]), *by_job])
-        if not is_recent(at_ms, wall_ms):
+        by_job = [self.by_job.get(job, NO_ERASURE).version for job, _ in call.jobs] if call.keyed else []
+        version = max([*map(self.latest_of_tags, own or [call.carried]), *by_job])
+        if not is_recent(version, wall_ms):
             return call
-        merged = call.merged and replace(call.merged, carried=[spared(carried, at_ms) for carried in own])
-        return replace(call, carried=spared(call.carried, at_ms), merged=merged)
+        merged = call.merged and replace(call.merged, carried=[spared(carried, version) for carried in own])
+        return replace(call, carried=spared(call.carried, version), merged=merged)
 
 
-def is_recent(at_ms: int, wall_ms: int) -> bool:
-    """Return whether a new job that an erasure with this time matches needs `spared`."""
-    return at_ms > 0 and wall_ms <= at_ms + CLOCKS_APART_MAX_MS
+def is_recent(version: int, wall_ms: int) -> bool:
+    """Return whether a new job that an erasure matches needs `spared`. A version is near the time of its call."""
+    return version > 0 and wall_ms <= version + CLOCKS_APART_MAX_MS
 
 
-def spared(carried: CarriedHeaders, at_ms: int) -> CarriedHeaders:
-    """Return the headers of a job that follows the erasures up to this time."""
-    return (*[header for header in carried if header[0] != AFTER_ERASURE_HEADER], (AFTER_ERASURE_HEADER, str(at_ms)))
+def spared(carried: CarriedHeaders, version: int) -> CarriedHeaders:
+    """Return the headers of a job that follows the erasures up to this version."""
+    return _with_number(carried, AFTER_ERASURE_HEADER, version)
+
+
+def spared_version(carried: CarriedHeaders) -> int:
+    """Return the version of the latest erasure that a job is known to follow, or 0."""
+    return max(0, _number_in(carried, AFTER_ERASURE_HEADER))
+
+
+def called_after(carried: CarriedHeaders, duration_ms: int) -> CarriedHeaders:
+    """Return the headers of a job that got its data this long after its enqueue. No clock affects a duration."""
+    return _with_number(carried, CALLED_AFTER_HEADER, duration_ms)
+
+
+def call_time_ms(carried: CarriedHeaders, enqueued_at_ms: int) -> int:
+    """Return when a job got its data, on the clock of `enqueued_at_ms`."""
+    return enqueued_at_ms + _number_in(carried, CALLED_AFTER_HEADER) if carried else enqueued_at_ms
 
 
 def labels_at_end(header: Header) -> CarriedHeaders:
-    """Return the labels that are stored with a job's result and its history entry.
-
-    Both have the time of the first enqueue. If a later call has replaced the arguments of a unique job, the labels
-    therefore protect them from the erasures before that call.
-    """
-    labels, called_at_ms = labels_of(header.carried), 0 if header.unique is None else header.unique.called_at_ms
-    return spared(labels, called_at_ms - 1) if labels and called_at_ms - 1 > spared_until_ms(labels) else labels
+    """Return the labels that are stored with a job's result and its history entry, and what `call_time_ms` needs."""
+    labels = labels_of(header.carried)
+    return labels and (*labels, *[it for it in header.carried if it[0] == CALLED_AFTER_HEADER])
 
 
-def spared_until_ms(carried: CarriedHeaders) -> int:
-    """Return the time of the latest erasure that a job is known to follow, or 0."""
-    text = dict(carried).get(AFTER_ERASURE_HEADER, "")
-    return int(text) if text.isdecimal() and len(text) <= _TIME_MAX_LENGTH else 0
+def _with_number(carried: CarriedHeaders, name: str, number: int) -> CarriedHeaders:
+    return (*[header for header in carried if header[0] != name], (name, str(number)))
+
+
+def _number_in(carried: CarriedHeaders, name: str) -> int:
+    text = dict(carried).get(name, "")
+    return int(text) if text.removeprefix("-").isdecimal() and len(text) <= _NUMBER_MAX_LENGTH else 0

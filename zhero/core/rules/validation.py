@@ -310,7 +310,8 @@ def is_valid_pause(pause: Pause) -> bool:
 def is_valid_override(override: LimitOverride) -> bool:
     """Return whether an override or its tombstone has a valid name, key, values and timestamps."""
     has_name = 0 < len(override.name) <= LIMIT_NAME_MAX
-    return has_name and has_valid_values(override) and are_valid_numbers(override.at_ms, override.until_ms)
+    has_times = are_valid_numbers(override.at_ms, override.until_ms, override.moment_ms)
+    return has_name and has_times and has_valid_values(override)
 
 
 def is_valid_progress(progress: ProgressReport) -> bool:

@@ -28,6 +28,8 @@ class LimitOverride:
         at_ms: The version: the wall clock time of the change, raised above that of every known earlier change.
         until_ms: The wall clock time at which the override expires, or 0 if it does not.
         is_reset: Whether this record removes the override.
+        moment_ms: For an erasure, its moment on this member's wall clock. In `OverrideUpdates`, it is on the engine
+            clock of the receiver. It differs between members, so no hash includes it. 0 stands for `at_ms`.
     """
 
     name: str
@@ -39,6 +41,7 @@ class LimitOverride:
     at_ms: int = 0
     until_ms: int = 0
     is_reset: bool = False
+    moment_ms: int = field(default=0, compare=False)
 
 
 @dataclass(slots=True)
@@ -117,10 +120,15 @@ class OverrideList:
 
 @dataclass(slots=True)
 class GetOverrides:
-    """Ask a member for the next buckets of its table, from `first_bucket` on, whose hashes differ from `hashes`."""
+    """Ask a member for the next buckets of its table, from `first_bucket` on, whose hashes differ from `hashes`.
+
+    Attributes:
+        at_ms: The sender's engine clock, or 0.
+    """
 
     hashes: list[int]
     first_bucket: int
+    at_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -130,10 +138,12 @@ class OverrideUpdates:
     Attributes:
         next_bucket: In the last message of a reply to `GetOverrides`, the first bucket that was not compared, or
             `BUCKET_COUNT`. Otherwise 0.
+        omits_erasures: Whether the receiver must request the erasures, because the sender does not know its clock.
     """
 
     overrides: list[LimitOverride]
     next_bucket: int = 0
+    omits_erasures: bool = False
 
 
 def in_pages(overrides: Iterable[LimitOverride]) -> Iterator[list[LimitOverride]]:
@@ -144,4 +154,4 @@ def in_pages(overrides: Iterable[LimitOverride]) -> Iterator[list[LimitOverride]
 
 
 def estimate_override_bytes(override: LimitOverride) -> int:
-    return len(override.name) + len(override.key) + 50
+    return len(override.name) + len(override.key) + 60

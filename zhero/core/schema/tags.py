@@ -10,7 +10,12 @@ Tags = tuple[tuple[str, str], ...]
 """Names and values, sorted by name."""
 
 AFTER_ERASURE_HEADER = f"{INTERNAL_HEADER_PREFIX}after-erasure"
-"""The header with the time of the latest erasure that would match a job, but that preceded its enqueue."""
+"""The header with the version of the latest erasure that would match a job, but that preceded its enqueue."""
+CALLED_AFTER_HEADER = f"{INTERNAL_HEADER_PREFIX}called-after"
+"""The header with the milliseconds from a job's enqueue to the call that gave it its data. It is not inherited.
+
+A unique job has it if a later call has replaced its arguments. In the row of a schedule, the value is negative.
+"""
 TAGS_MAX_COUNT = 8
 TAG_NAME_MAX_LENGTH = 32
 TAG_VALUE_MAX_LENGTH = 128

@@ -26,7 +26,7 @@ def erase_from_inbox(inbox: Inbox, erasures: Erasures) -> list[str]:
     if not (erasures and inbox.folder.exists()):
         return []
     problems: list[str] = []
-    latest_ms = max([*erasures.by_tags.values(), *erasures.by_job.values()])
+    latest_ms = max([it.moment_ms for it in (*erasures.by_tags.values(), *erasures.by_job.values())])
     for file in [*inbox.folder.iterdir()]:
         entry = InboxEntry.of_file(file.name)
         if entry is None or entry.called_at_ns // 1_000_000 > latest_ms:

@@ -77,7 +77,7 @@ class Relay[K]:
                 settlement.finished.append(key)
                 settlement.merged[call.task] += _duplicate_count(call, answer)
             elif answer == ERASED:
-                LOG.warning("! stored job dropped task=%s: by its caller's clock, it precedes an erasure", call.task)
+                LOG.warning("! stored job dropped task=%s: it was erased by its id", call.task)
                 settlement.finished.append(key)
             elif answer.reason is Refusal.ALREADY_QUEUED:
                 LOG.warning("! stored duplicate job dropped task=%s: %s", call.task, error_from_refusal(answer))

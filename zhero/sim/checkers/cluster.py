@@ -80,7 +80,6 @@ class ClusterChecker:
         disk_history: DiskHistory,
         *,
         shares_directory: bool = False,
-        start_ms: int = 0,
     ) -> None:
         specs = [sim_task.spec for sim_task in sim_tasks]
         failover_us = fault_window_us(scenario)
@@ -128,7 +127,7 @@ class ClusterChecker:
         self.generation_checker = GenerationChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)
-        self.erasure_checker = ErasureChecker(histories, fault_history, staleness, start_ms, coverage)
+        self.erasure_checker = ErasureChecker(histories, fault_history, staleness, scenario.drift_ppm, coverage)
         self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
         self.crash_checker = CrashChecker(fault_history, staleness, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)

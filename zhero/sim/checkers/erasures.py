@@ -1,6 +1,7 @@
 """Checks that an erasure removes exactly the earlier jobs that it names, and that none returns (guarantees P1 and P9).
 
-- A job is erased only if a call has named it or its tags. A job whose enqueue call followed the reply is never erased.
+- A job is erased only if a call has named it or its tags. A job that was enqueued after that call is never erased,
+  whatever the error of any wall clock.
 - No primary assigns an erased job. A node that has confirmed the erasure has no exemption.
 - Once the cluster has recovered, no shard, replica or journal of a running node has an erased job or its result.
 
@@ -14,9 +15,10 @@ from ...core.jobs.shard import Shard
 from ...core.rules.erasures import key_of_job, keys_matching
 from ...core.schema.entries import Assigned, Erased, Put, Replaced
 from ...core.schema.erasures import EraseJobs, ErasureState
-from ...core.schema.ids import JobId
+from ...core.schema.ids import JobId, NodeId
 from ...core.schema.requests import Answer, Call
 from ..coverage import count_exemption
+from ..environment.calendar import WALL_CLOCK_STEP_MS
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .fault_history import FaultHistory
@@ -24,19 +26,23 @@ from .job_history import JobHistories
 from .pauses import CLOCK_ERROR_US
 from .staleness import Staleness
 
+_ROUNDING_US = 2_000 * WALL_CLOCK_STEP_MS
+"""The error of two conversions between an engine's clock and its own wall clock."""
+
 
 @dataclass(slots=True)
 class _Erasure:
     """One erasure, which several calls can repeat.
 
     Attributes:
-        at_us: The time that the calls name.
+        at_us, until_us: The true times between which the members have read the clocks that the calls name.
         informed: For each process that a reply has shown to have stored the erasure, the time of that reply.
         swept: The processes that a reply has shown to have removed the jobs.
         sweeping: The processes that a reply has shown to be removing them. They may still assign such a job.
     """
 
     at_us: int
+    until_us: int
     informed: dict[SimNode, int] = field(default_factory=dict[SimNode, int])
     swept: set[SimNode] = field(default_factory=set[SimNode])
     sweeping: set[SimNode] = field(default_factory=set[SimNode])
@@ -61,7 +67,7 @@ class ErasureChecker:
     """A checker that verifies erasures.
 
     Args:
-        start_ms: The time on the wall clock at which the simulation began.
+        drift_ppm: The maximum drift of an engine's clock.
     """
 
     def __init__(
@@ -69,21 +75,23 @@ class ErasureChecker:
         histories: JobHistories,
         fault_history: FaultHistory,
         staleness: Staleness,
-        start_ms: int,
+        drift_ppm: int,
         coverage: Counter[str],
     ) -> None:
         self._histories = histories
         self._fault_history = fault_history
         self._staleness = staleness
-        self._start_ms = start_ms
+        self._drift_ppm = drift_ppm
         self._coverage = coverage
-        self._erasures: dict[bytes, dict[int, _Erasure]] = {}  # by key and time
+        self._erasures: dict[bytes, dict[int, _Erasure]] = {}  # by key and version
+        self._readings: dict[tuple[NodeId, int], tuple[int, int]] = {}  # the start and end of the query for each clock
         self._origins: dict[JobId, _Origin] = {}
 
     def on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
         """Record which members have confirmed an erasure."""
         if not (isinstance(call, EraseJobs) and isinstance(answer, ErasureState)):
             return
+        self._readings = dict.fromkeys(answer.clocks, (since_us, at_us)) | self._readings
         members = {status.member.incarnation for status in node.engine.status.members(node.clock.now_ms())}
         replied = [
             process
@@ -104,10 +112,8 @@ class ErasureChecker:
             InvariantViolation: A job was erased without a cause, or an erased job was assigned.
         """
         for _, call in step.calls:
-            for key in call.keys if isinstance(call, EraseJobs) else ():
-                assert isinstance(call, EraseJobs)
-                erasure = _Erasure((call.at_ms - self._start_ms) * 1000)
-                self._erasures.setdefault(key, {}).setdefault(call.at_ms, erasure)
+            if isinstance(call, EraseJobs) and call.keys:
+                self._record_call(call)
         for _, entry in step.entries:
             if isinstance(entry, Put):
                 self._record_origins(entry, step.at_us)
@@ -118,6 +124,12 @@ class ErasureChecker:
             elif isinstance(entry, Assigned) and self._erasures:
                 for job in entry.jobs:
                     self._check_assigned(node, job, step.at_us)
+
+    def _record_call(self, call: EraseJobs) -> None:
+        starts_us, ends_us = zip(*[self._readings[clock] for clock in call.clocks], strict=True)
+        for key in call.keys:
+            erasure = self._erasures.setdefault(key, {}).setdefault(call.at_ms, _Erasure(min(starts_us), 0))
+            erasure.until_us = max(erasure.until_us, *ends_us)
 
     def _record_origins(self, entry: Put, at_us: int) -> None:
         for (job, _), header in zip(entry.jobs, entry.headers(), strict=True):
@@ -134,17 +146,19 @@ class ErasureChecker:
             history.cancel_requested_us, history.was_erased = history.cancel_requested_us or at_us, True
         # Scheduled runs and the parts of a broadcast have no origin. A step takes its workflow along.
         origins = {job: self._origins[job] for job in jobs if job in self._origins}
-        named = {origin.whole for job, origin in origins.items() if self._is_named(job, origin)}
+        named = {origin.whole for job, origin in origins.items() if self._is_named(job, origin, at_us)}
         for job in [job for job, origin in origins.items() if origin.whole not in named]:
             raise InvariantViolation("P1: a job was erased, but no erasure has named it since its enqueue", job)
 
-    def _is_named(self, job: JobId, origin: _Origin) -> bool:
+    def _is_named(self, job: JobId, origin: _Origin, now_us: int) -> bool:
         calls = [(enqueue.node, enqueue.at_us) for enqueue in self._histories.logged(job).enqueues]
         first_us = min([origin.first_us, *[at_us for _, at_us in calls]])
+        # An engine measures the age of a job with its own clock.
+        error_us = _ROUNDING_US + self._drift_ppm * (now_us - first_us) // 1_000_000
         return any(
             not calls or any(at_us <= erasure.informed.get(node, at_us) for node, at_us in calls)
             for erasure in self._naming(origin)
-            if first_us <= erasure.at_us + CLOCK_ERROR_US
+            if first_us <= erasure.until_us + error_us
         )
 
     def _naming(self, origin: _Origin) -> list[_Erasure]:

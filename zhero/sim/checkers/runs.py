@@ -26,7 +26,7 @@ from ...core.schema.continuations import CONTINUATION_HEADER
 from ...core.schema.events import JobRetried
 from ...core.schema.idempotency import SALT_HEADER
 from ...core.schema.ids import JobId
-from ...core.schema.tags import AFTER_ERASURE_HEADER
+from ...core.schema.tags import AFTER_ERASURE_HEADER, CALLED_AFTER_HEADER
 from ...core.schema.values import JOB_EXPIRED, Run, Status
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -39,7 +39,7 @@ from .staleness import Staleness
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
-_ADDED_HEADERS = AFTER_ERASURE_HEADER, CONTINUATION_HEADER, SALT_HEADER
+_ADDED_HEADERS = AFTER_ERASURE_HEADER, CALLED_AFTER_HEADER, CONTINUATION_HEADER, SALT_HEADER
 _MILLION = 1_000_000
 _ROUNDING_US = 2_000
 

@@ -6,43 +6,17 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import Cluster, T, form_cluster
+from tests.support.erasures import ACME, ACME_2, HOUR_MS, erase, put, shards, stored
 from zhero.codec.values import encode
 from zhero.core.api.cluster_calls import REMOVAL_MS
-from zhero.core.api.unique import CLOCK_SKEW_MAX_MS
 from zhero.core.jobs import store
 from zhero.core.rules.erasures import key_of_job, key_of_tags
 from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs, ErasureState
+from zhero.core.schema.erasures import REFUSAL_MS, EraseJobs
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import ERASED, Enqueue, JobOverrides, Refusal, WakeJob
+from zhero.core.schema.requests import ERASED, Enqueue, Refusal, WakeJob
 from zhero.core.schema.tags import tag_headers
-
-ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
-HOUR_MS = 3_600_000
-
-
-def put(peer: Peer, tags, count=1, delay_ms=HOUR_MS, extra=()) -> list:
-    jobs = [(peer.cluster.new_id(), NO_PARAMS) for _ in range(count)]
-    return peer.ask_and_wait(Enqueue("t", jobs, delay_ms=delay_ms, carried=(*tag_headers(tags), *extra))).jobs
-
-
-def erase(peer: Peer, key=None) -> ErasureState:
-    call = EraseJobs([key or key_of_tags(ACME)], peer.ask_and_wait(EraseJobs()).wall_ms + 1)
-    for _ in range(100):
-        if not (state := peer.ask_and_wait(call)).scrubbing:
-            return state
-        peer.cluster.run(50)
-    raise AssertionError(state)
-
-
-def shards(cluster: Cluster) -> list:
-    statuses = [peer.engine.status for name, peer in cluster.peers.items() if "before" not in name]
-    return [copy.shard for status in statuses for copy in (*status.shards, *dict(status.replicas).values())]
-
-
-def stored(cluster: Cluster) -> set:
-    return {job for it in shards(cluster) for job in (*it.live(), *it.dead, *it.results.with_outcomes())}
 
 
 def has_tag(cluster: Cluster) -> bool:
@@ -72,32 +46,32 @@ def test_one_job_is_erased_by_its_id():
     assert stored(cluster) == {second}
 
 
-def test_call_that_has_waited_in_an_outbox_since_before_the_erasure_adds_no_job():
+def test_outbox_row_adds_no_job_that_was_erased_by_its_id():
     cluster = form_cluster("a", "b")
     a = cluster.peers["a"]
-    called_at_ms = a.ask_and_wait(EraseJobs()).wall_ms
-    cluster.run(CLOCK_SKEW_MAX_MS)
-    erase(a)
-    jobs = [(cluster.new_id(), NO_PARAMS) for _ in range(3)]
-    merged = JobOverrides([], [HOUR_MS] * 2, [tag_headers(ACME), tag_headers(ACME_2)])
-    answer = a.ask_and_wait(Enqueue("t", jobs[:2], delay_ms=HOUR_MS, merged=merged, called_at_ms=called_at_ms))
-    assert answer.jobs == [job for job, _ in jobs[:2]]
-    assert a.ask_and_wait(Enqueue("t", jobs[:1], carried=tag_headers(ACME), called_at_ms=called_at_ms)) == ERASED
-    later_ms = a.ask_and_wait(EraseJobs()).wall_ms
-    a.ask_and_wait(Enqueue("t", jobs[2:], delay_ms=HOUR_MS, carried=tag_headers(ACME), called_at_ms=later_ms))
-    assert stored(cluster) == {job for job, _ in jobs[1:]}
+    jobs = [(cluster.new_id(), NO_PARAMS) for _ in range(2)]
+    erase(a, key_of_job(jobs[0][0]))
+    call = Enqueue("t", jobs, delay_ms=HOUR_MS, called_at_ms=a.clock_ms + HOUR_MS)
+    assert a.ask_and_wait(call).jobs == [job for job, _ in jobs]
+    assert a.ask_and_wait(replace(call, jobs=jobs[:1])) == ERASED
+    assert stored(cluster) == {jobs[1][0]}
 
 
-@pytest.mark.parametrize("is_during", [True, False])
-def test_outbox_row_with_a_slow_clock_is_dropped_only_while_the_erasure_lasts(is_during):
+def test_outbox_row_waits_while_its_tags_are_refused():
     cluster = form_cluster("a")
     a = cluster.peers["a"]
-    at_ms = a.ask_and_wait(EraseJobs()).wall_ms + 1
-    a.ask_and_wait(EraseJobs([key_of_tags(ACME)], at_ms, refuses_jobs=is_during))
-    call = Enqueue("t", [(job := cluster.new_id(), NO_PARAMS)], delay_ms=HOUR_MS, carried=tag_headers(ACME))
-    a.ask_and_wait(replace(call, called_at_ms=at_ms - 30_000))
-    erase(a, key_of_tags(ACME_2))  # Each erasure examines all jobs again.
-    assert stored(cluster) == (set() if is_during else {job})
+    state = a.ask_and_wait(EraseJobs())
+    a.ask_and_wait(EraseJobs([key_of_tags(ACME)], state.wall_ms + 1, True, state.clocks))
+    call = Enqueue("t", [(cluster.new_id(), NO_PARAMS)], carried=tag_headers(ACME), called_at_ms=a.clock_ms - 30_000)
+    assert a.ask_and_wait(call).reason is Refusal.QUEUE_FULL  # The caller of the erasure may have returned.
+
+
+def test_member_that_a_query_does_not_list_is_not_reported_as_finished():
+    a = form_cluster("a").peers["a"]
+    state = a.ask_and_wait(call := EraseJobs([key_of_tags(ACME)], a.clock_ms))
+    assert (state.sweeping, bool(a.engine.status.erasures)) == (["a"], False)
+    a.ask_and_wait(call.with_new_members(state))
+    assert a.engine.status.erasures
 
 
 def test_later_job_stays_although_its_node_has_a_slow_clock():
