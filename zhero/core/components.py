@@ -418,7 +418,7 @@ class Components:
             self.shards,
             self.replicas,
             self.readiness,
-            admission,
+            admission.erasure_guard,
             self.worker,
             self.journal,
             self.effects,

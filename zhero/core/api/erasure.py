@@ -28,7 +28,7 @@ from ..rules.erasures import KEY_BYTES, call_time_ms
 from ..rules.releases import Feature
 from ..rules.validation import are_valid_numbers
 from ..schema.entries import Erased
-from ..schema.erasures import ERASURE_NAME, KEYS_MAX_COUNT, REFUSAL_MS, EraseJobs, ErasureState
+from ..schema.erasures import ERASURE_NAME, KEYS_MAX_COUNT, EraseJobs, ErasureState
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.messages import RecallJobs
@@ -37,7 +37,7 @@ from ..schema.records import Chunk
 from ..schema.requests import Refusal, Refused
 from ..schema.stored_as_jobs import is_bookkeeping
 from ..schema.waits import Blocker
-from .admission import Admission
+from .erasure_guard import ErasureGuard
 
 ERASED_AT_ONCE_COUNT = 200
 """The number of jobs that are erased in one iteration of the event loop, apart from the parts of a workflow."""
@@ -60,7 +60,7 @@ class Eraser:
         shards: LocalShards,
         replicas: Replicas,
         readiness: Readiness,
-        admission: Admission,
+        guard: ErasureGuard,
         worker: LocalWorker,
         journal: JournalWriter,
         effects: EffectBuffer,
@@ -71,7 +71,7 @@ class Eraser:
         self._shards = shards
         self._replicas = replicas
         self._readiness = readiness
-        self._admission = admission
+        self._guard = guard
         self._worker = worker
         self._journal = journal
         self._effects = effects
@@ -113,8 +113,7 @@ class Eraser:
             self._table.merge_erasures([_record(key, call.at_ms, moment_ms) for key in call.keys], wall_ms)
         # While the caller waits, a job may still start, so the other jobs need not wait for the sweep.
         self._notice_erasures(must_block=False)
-        erasing = self._admission.erasing | dict.fromkeys(call.keys, (now_ms + REFUSAL_MS) * call.refuses_jobs)
-        self._admission.erasing = {key: until_ms for key, until_ms in erasing.items() if until_ms > now_ms}
+        self._guard.handle_query(call, now_ms)
         self._notice_replicas(now_ms)
         is_stored = moment_ms is not None or not call.keys
         is_swept = is_stored and self._sweep is None and not self._is_sweep_due and self._have_backups_swept()

@@ -1,7 +1,8 @@
 """The owner's handlers of the calls that create, change and remove dynamic schedules."""
 
 from ...errors import TaskInvalid
-from ..api.admission import BEING_ERASED, Admission
+from ..api.admission import Admission
+from ..api.erasure_guard import BEING_ERASED
 from ..api.replies import Replies
 from ..api.routing import Routing
 from ..failover.owner import Ownership
@@ -103,7 +104,7 @@ class DynamicScheduleCalls:
             return Refused(Refusal.PARAMS_INVALID, f"the owner cannot evaluate the schedule: {error}")
 
     def _apply(self, log: ShardLog, call: ChangeSchedule, request: ScheduleRequest, now_ms: int) -> Answer:
-        if self._admission.is_being_erased(tag_headers(request.record.definition.tags), now_ms):
+        if self._admission.erasure_guard.is_being_erased(tag_headers(request.record.definition.tags), now_ms):
             return BEING_ERASED
         index = log.shard.dynamic_schedules
         stored = self._scheduler.load(log, call.name, now_ms)
