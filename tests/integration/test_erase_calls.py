@@ -106,7 +106,7 @@ async def node():
     events.clear()
     released.clear()
     async with zhero.Node(
-        [note, waiter, parent, chain, stubborn, delegating, stubborn_batch, in_child, report, broken]
+        [note, waiter, parent, chain, stubborn, delegating, stubborn_batch, in_child, report, broken, late_sender]
     ) as node:
         yield node
 
@@ -162,6 +162,27 @@ async def test_thread_that_outlives_the_call_cannot_enqueue(node, task, where, t
     released.set()
     await until(lambda: len(events) > 1)
     assert (events, await everything(node)) == (["started", "refused"], [])
+
+
+@zhero.task
+def late_sender(job_id: str) -> None:
+    events.append("started")
+    released.wait(30)
+    try:
+        inbox.send_sync(job_id, "secret")
+        events.append("sent")
+    except zhero.JobCancelled:
+        events.append("refused")
+
+
+async def test_thread_that_outlives_the_call_cannot_send(node):
+    receiver = await note.options(run_in="1h").enqueue("other tenant")
+    await late_sender.options(tags=ACME).enqueue(receiver.id)
+    await until(lambda: events)
+    await node.erase(tags=ACME)
+    released.set()
+    await until(lambda: len(events) > 1)
+    assert events == ["started", "refused"]
 
 
 async def test_child_process_gets_no_grace_period(node, tmp_path):

@@ -20,7 +20,7 @@ from ..concurrency.blocking import drive
 from ..core.limits import KEY_MAX_LENGTH, MESSAGE_MAX_BYTES
 from ..core.schema.mail import Letter
 from ..errors import ParamsInvalid, StepChanged, TaskInvalid
-from ..runtime.execution.lost_context import calling_scope
+from ..runtime.execution.lost_context import calling_scope, require_not_erased
 from ..tasks.enqueue import Prepared, prepare
 from ..tasks.running_nodes import any_hub, default_node, require_hub
 from ..tasks.shell_values import PARSERS, parse_as, refuses_strings
@@ -123,6 +123,7 @@ class Message[T]:
             ParamsInvalid: The value does not fit the message's type or is too large, or `params` do not fit `start`.
             JobNotFound: The job has finished, or has never existed, and `start` is not given.
             QueueFull: The job has 10,000 unread queued messages with this name, or the cluster is full.
+            JobCancelled: The calling job was erased.
             NotBound: `hub` is not given, and this process does not have exactly one running node.
             NotReached: The cluster did not reply, or cannot tell whether the job exists.
         """
@@ -146,6 +147,7 @@ class Message[T]:
         return hub._channel.run_sync(_send(hub, sending, start, params))
 
     def _prepare(self, job_id: str, value: object, key: object) -> Sending:
+        require_not_erased("send messages")  # The receiver would store the job's data again.
         try:
             data = encode(dump_unchanged(dump_part, self._adapter, value, ""), "value")
             self._encode(data)

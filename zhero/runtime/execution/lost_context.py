@@ -60,9 +60,18 @@ def calling_tags() -> Tags:
     Raises:
         JobCancelled: That job was erased, and a new job would store its data again.
     """
-    if (job := (inherited := _inherited()).job) is not None and job.is_erased():
-        raise JobCancelled("this job was erased, so it cannot create further jobs", status="cancelled")
-    return inherited.tags
+    return _unless_erased(_inherited(), "create further jobs").tags
+
+
+def require_not_erased(action: str) -> None:
+    """Raise `JobCancelled` if the job of the calling code was erased. `action` completes "it cannot"."""
+    _unless_erased(_inherited(), action)
+
+
+def _unless_erased(inherited: _Inherited, action: str) -> _Inherited:
+    if inherited.job is not None and inherited.job.is_erased():
+        raise JobCancelled(f"this job was erased, so it cannot {action}", status="cancelled")
+    return inherited
 
 
 def _inherited() -> _Inherited:
