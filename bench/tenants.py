@@ -1,4 +1,4 @@
-"""Measure what tags cost, and how long it takes to list and to erase one tenant among many.
+"""Measure what tags cost, and how long it takes to list, pause and erase one tenant among many.
 
 The first rows compare jobs with tags to plain jobs, from the first enqueue call until the last job has finished. For
 the others, one node with default settings has `--jobs` waiting jobs, of which each tenant has 100.
@@ -18,6 +18,8 @@ from functools import partial
 from typing import Any
 
 import zhero
+from zhero.channel import channel_of
+from zhero.core.schema.requests import GetStats, Stats
 
 from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .stall_monitor import StallMonitor
@@ -65,6 +67,20 @@ async def timed(call: Callable[[], Awaitable[int]], monitor: StallMonitor, repor
     return [1e3 * (time.perf_counter() - began_s), monitor.snapshot()["ms"]]
 
 
+async def pause_and_resume(node: zhero.Node, tags: dict[str, str]) -> int:
+    """Pause a tenant, wait until the node has set all its jobs aside, and resume it. Return the number of jobs."""
+
+    async def paused_count() -> int:
+        (member,) = (await channel_of(node).request(GetStats(per_member=True), Stats)).members
+        return (member.backlog or {})[process.name][1]
+
+    await node.pause(tags=tags)
+    while (count := await paused_count()) < TENANT_JOBS_COUNT:
+        await asyncio.sleep(10 * POLL_S)
+    await node.resume(tags=tags)
+    return count - await paused_count()
+
+
 async def measure_operations(node: zhero.Node, plan: Plan, report: Report) -> None:
     tenants = ({"tenant": f"t{number}"} for number in itertools.count())
 
@@ -74,10 +90,13 @@ async def measure_operations(node: zhero.Node, plan: Plan, report: Report) -> No
     async def erase() -> int:
         return (await node.erase(tags=next(tenants))).cancelled
 
+    async def pause() -> int:
+        return await pause_and_resume(node, next(tenants))
+
     monitor = StallMonitor(cpu=False, where=False)
     cancel = partial(timed, lambda: node.cancel_waiting(tags=next(tenants)), monitor, report)
     with monitor.watching():
-        for name, call in (("first page", list_jobs), ("erase", erase)):
+        for name, call in (("first page", list_jobs), ("pause and resume", pause), ("erase", erase)):
             rows = [column(f"{name}{part}", "cancel_waiting", "ms") for part in ("", ", longest stall")]
             report.measures += rows
             await run_rounds(plan, rows, partial(timed, call, monitor, report), cancel, warm_up=False)
@@ -98,7 +117,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     assert __doc__ is not None
     args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
     plan = plan_from_args(args)
-    report = Report("tenants: the cost of tags, listing and erasing", asdict(plan))
+    report = Report("tenants: the cost of tags, listing, pausing and erasing", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
         return run(measure(plan, folder, report), report, args.json)
 

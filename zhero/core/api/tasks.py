@@ -77,6 +77,7 @@ class TaskTables:
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
         self._remind_at_ms: int | None = None  # None while nothing is paused.
+        self._review_at_ms = 0  # When the next part of a review is due, if there is one; see `jobs/paused.py`.
         self.may_have_missing_tasks = False  # Jobs may be waiting for a task that no member has.
 
     def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
@@ -129,9 +130,11 @@ class TaskTables:
         member_list.clear_matches()
         active = {(item.task, item.where): item for item in pauses.active}
         # The shards examine every ready job of these tasks again, which a pause of a whole task or queue does not need.
-        if _with_filters(active) != _with_filters(self._paused):
+        if (new := _with_filters(active)) != (old := _with_filters(self._paused)):
             tasks = pauses.partly_paused
-            self._shards.set_paused(self._is_job_paused if tasks else None, tasks)
+            rule = self._is_job_paused if tasks else None
+            self._shards.set_paused(rule, tasks, pauses_more=bool(new - old), resumes=bool(old - new))
+            self._review_at_ms = now_ms + 1
         lifted = [key for key in self._paused if key not in active]
         if self._ownership.is_local:
             self._scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
@@ -153,21 +156,30 @@ class TaskTables:
         self._effects.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
-        """Remove the expired pause rules.
+        """Remove the expired pause rules, and continue to apply changed rules to the ready jobs.
 
         On the owner, also emit a periodic reminder event for each task that is still paused.
         """
         self._member_list.pauses.tick(now_ms)
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
+        if now_ms >= self._review_at_ms:
+            self._review_at_ms = now_ms + 1
+            for log in self._shards.logs:
+                if log.shard.queue.paused.is_reviewing:
+                    log.shard.queue.paused.review_part()
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
             self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
             for pause in self._paused.values() if self._ownership.is_local else ():
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
-        """Return the next time at which `tick` must expire a pause or emit a reminder, or None if there is none."""
-        return earliest(self._remind_at_ms, self._member_list.pauses.deadline_ms())
+        """Return the next time at which `tick` must expire or apply a pause, or emit a reminder, or None."""
+        deadline_ms = earliest(self._remind_at_ms, self._member_list.pauses.deadline_ms())
+        for log in self._shards.logs:
+            if log.shard.queue.paused.is_reviewing:
+                return earliest(deadline_ms, self._review_at_ms)
+        return deadline_ms
 
     # --- missing and conflicting tasks --------------------------------------------------------------------------------
 

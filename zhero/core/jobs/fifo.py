@@ -145,6 +145,11 @@ class FifoOrder:
         """Return the jobs of `tasks` that are in a line and are not being replaced, in the order of their arrival."""
         return [job for job, item in self._positions.items() if item.work[0] in tasks and job not in self.reserved]
 
+    def is_waiting(self, job: JobId) -> bool:
+        """Return whether `job` is in a line, has not started and is not being replaced."""
+        position = self._positions.get(job)
+        return position is not None and position.turn in (_Turn.BLOCKED, _Turn.NEXT)
+
     def take_next(self) -> list[JobId]:
         """Return the jobs that have become next since the last call."""
         jobs: list[JobId] = []

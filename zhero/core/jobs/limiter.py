@@ -44,8 +44,9 @@ from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
-from .ready import Age, ReadyQueues
+from .ready import ReadyQueues
 from .reservations import Reservations
+from .resumed import Age
 from .start_forecast import StartForecast
 from .store import JobStore
 
@@ -56,6 +57,7 @@ class Arrival(Enum):
     NEW = auto()  # The job has just become ready, and goes to the back.
     RETURNED = auto()  # The job has been assigned before, and goes to the front.
     OLD = auto()  # The job has waited in another shard or queue, and its age counts.
+    RESUMED = auto()  # The job was paused, and goes ahead of the newer jobs.
 
 
 class LimitedQueue(Protocol):
@@ -422,6 +424,10 @@ class Limiter:
                 self._add_to_lane(lane, job, front=is_first)
                 if arrival is Arrival.RETURNED:
                     self._returned[lane] = max(self._queue.age_of(job), self._returned.get(lane, (0, 0, 0)))
+                elif arrival is Arrival.RESUMED:
+                    lane.resumed = lane.resumed or []
+                    heappush(lane.resumed, (*self._queue.age_of(job), job))
+                    self._returned.setdefault(lane, (0, 0, 0))  # Newer jobs of the lane may be admitted already.
                 continue
             age = self._queue.age_of(job)
             if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, age):
@@ -539,11 +545,23 @@ class Limiter:
             if not self._queue.is_ready(job):
                 self._fifo.remove_unstarted(job)
             elif job not in self._admitted and (not lane.fifo_keys or self._fifo.confirm_turn(job)):
-                return job
+                return self._oldest_job(lane, job) if lane.resumed else job
             del lane.jobs[job]
             self.reservations.drop(job)
             self.size -= 1
         return None
+
+    def _oldest_job(self, lane: Lane, first: JobId) -> JobId:
+        """Move the oldest resumed job of a lane ahead of `first` if it is older. Return the job that is now first."""
+        queue, age = self._queue, self._queue.age_of(first)
+        while lane.resumed and lane.resumed[0][:-1] <= age:
+            item = heappop(lane.resumed)
+            job = item[-1]
+            is_waiting = job in lane.jobs and job not in self._admitted and queue.is_ready(job)
+            if is_waiting and not lane.fifo_keys and queue.age_of(job) == item[:-1]:
+                lane.jobs.move_to_end(job, last=False)
+                return job
+        return first
 
     def _wait_for(self, lane: Lane, pool: PermitPool) -> None:
         """Let `lane` wait for `pool`, behind the other lanes. A lane that already waits there keeps its position."""
@@ -640,6 +658,26 @@ class Limiter:
         for job in taken:
             self.reservations.drop(job)
         return taken
+
+    def take_job(self, job: JobId) -> bool:
+        """Remove a ready job if the limiter has it, and return whether it had. Its id can remain in the ready queue."""
+        is_here = job in self._admitted or self._fifo.is_waiting(job)
+        if not is_here and self.size and (lane := self._lane_of(job)) is not None:
+            is_here = job in lane.jobs
+            self._drop_lane_if_unused(lane)
+        if is_here:
+            self.withdraw(job)
+        return is_here
+
+    def remove_admitted_ids(self, jobs: list[JobId]) -> None:
+        """Take the admitted ones among `jobs` out of the ready queue. `take_job` must follow for each."""
+        admitted = {job: self._admitted[job].work_class for job in jobs if job in self._admitted}
+        for kind in dict.fromkeys(admitted.values()):
+            self._queue.ready_queues.take_admitted(kind.work, kind.priority, admitted.__contains__)
+
+    def filter_arrived(self, select: Callable[[Header, list[JobId]], list[JobId]]) -> None:
+        """Keep only the jobs that `select` returns, of those that were added since the last `process_pending`."""
+        self._arrived = [(header, select(header, jobs), arrival) for header, jobs, arrival in self._arrived]
 
     def prune(self) -> None:
         """Remove the ids of jobs that are no longer ready from the limiter's queues."""

@@ -19,6 +19,7 @@ from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterSt
 from ..schema.ids import NO_JOB, JobId
 from ..schema.values import WorkKey
 from ..schema.waits import Wait
+from .resumed import ResumedJob
 
 SLOW_INTERVAL_US = 1_000_000
 """A rate limit counts as slow if its interval between job starts is at least this many microseconds.
@@ -85,6 +86,7 @@ class Lane:
         has_key: Whether one of the limits applies separately to each value of an argument.
         fifo_keys: The keys of the pools that require strict FIFO order.
         jobs: The waiting jobs, as an ordered set. It may include jobs that are no longer ready.
+        resumed: A heap of the jobs in `jobs` whose pause has ended. Each moves to the front once it is the oldest.
         blocked_on: The permit pool for which these jobs are waiting, or None.
         active_count: The number of jobs from this lane that are now in the ready queue or hold permits.
         denial: The lane's rank among the lanes whose first job has lost a permit to another job, or 0 if it has lost
@@ -104,6 +106,7 @@ class Lane:
         "pass_count",
         "passed_in_round",
         "pools",
+        "resumed",
         "work_class",
     )
 
@@ -111,6 +114,7 @@ class Lane:
         self.key = key
         self.work_class = key[0]
         self.pools = pools
+        self.resumed: list[ResumedJob] | None = None
         self.has_key = any(pool.limit.by for pool in pools)
         self.fifo_keys: tuple[PoolKey, ...] = ()
         self.jobs: OrderedDict[JobId, None] = OrderedDict()

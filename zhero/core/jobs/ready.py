@@ -11,13 +11,14 @@ called.
 
 from bisect import insort
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Hashable, Iterator, Sequence
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.queues import ANY_QUEUE
 from ..schema.values import Header, WorkKey
+from .resumed import Age, AgeOf, FifoWithResumed
 from .turns import Turns
 
 LOWER_PRIORITY_EVERY = 16
@@ -29,19 +30,21 @@ This prevents starvation. The lower priorities take turns.
 IsReady = Callable[[JobId], bool]
 FifoKey = tuple[int, WorkKey]
 """The priority and the kind of the jobs in one FIFO."""
-Age = tuple[int, int, int]
-"""A key that sorts ready jobs from oldest to newest; see `JobQueue.age_of`."""
-_Fifo = deque[JobId] | Turns
+_Fifo = deque[JobId] | Turns | FifoWithResumed
 
 
 def _filtered(fifo: _Fifo, keeps: Callable[[JobId], bool]) -> _Fifo:
-    return fifo.filtered(keeps) if isinstance(fifo, Turns) else deque(filter(keeps, fifo))
+    return deque(filter(keeps, fifo)) if isinstance(fifo, deque) else fifo.filtered(keeps)
+
+
+def _without_resumed(fifo: _Fifo) -> deque[JobId] | Turns:
+    return fifo.others if isinstance(fifo, FifoWithResumed) else fifo
 
 
 def _pruned(fifo: _Fifo, is_ready: IsReady) -> _Fifo:
     """Return a copy of `fifo` with only the first occurrence of each ready job."""
     jobs = dict.fromkeys(filter(is_ready, fifo), True)
-    return fifo.filtered(lambda job: jobs.pop(job, False)) if isinstance(fifo, Turns) else deque(jobs)
+    return deque(jobs) if isinstance(fifo, deque) else fifo.filtered(lambda job: jobs.pop(job, False))
 
 
 class ReadyQueue:
@@ -53,13 +56,24 @@ class ReadyQueue:
         must_wait: If set, returns whether the first job of a FIFO must wait for an older job that is queued elsewhere.
     """
 
-    __slots__ = ("_discarded", "_is_sorted", "_levels", "_order", "_returned", "_taken_counts", "must_wait", "size")
+    __slots__ = (
+        "_discarded",
+        "_is_sorted",
+        "_levels",
+        "_order",
+        "_returned",
+        "_swept_counts",
+        "_taken_counts",
+        "must_wait",
+        "size",
+    )
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[WorkKey, _Fifo]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
         self._discarded: dict[FifoKey, set[JobId]] = {}  # ids that are stale in one FIFO only
         self._returned: dict[FifoKey, dict[JobId, Age]] = {}  # may include jobs that were taken again
+        self._swept_counts: dict[FifoKey, int] = {}  # for each FIFO of a sweep, the examined ids at its back
         self._is_sorted = True
         self.must_wait: Callable[[FifoKey, JobId], bool] | None = None
         # Each name of a slot pool has its own count, or one pool could use up every turn of the lower priorities.
@@ -105,13 +119,80 @@ class ReadyQueue:
         if (priority, work) in self._discarded:
             self._discarded[priority, work].discard(job)
 
+    def push_resumed(self, work: WorkKey, priority: int, job: JobId, age: Age, age_of: AgeOf) -> None:
+        """Put a job whose pause has ended ahead of the newer jobs of its FIFO."""
+        fifo = self._get_fifo(work, priority)
+        if isinstance(fifo, deque):
+            fifo = self._levels[priority][work] = FifoWithResumed(fifo, age_of)
+        if isinstance(fifo, Turns):
+            fifo.append(job)
+        else:
+            fifo.add_resumed(job, age)
+        self.size += 1
+        if (priority, work) in self._discarded:
+            self._discarded[priority, work].discard(job)
+
+    def take_resumed(self, is_affected: Callable[[str], bool]) -> list[tuple[WorkKey, list[JobId]]]:
+        """Undo `push_resumed` for the affected tasks, and return the jobs of each FIFO with their kind."""
+        taken: list[tuple[WorkKey, list[JobId]]] = []
+        for priority, level in list(self._levels.items()):
+            for work, fifo in list(level.items()):
+                if isinstance(fifo, FifoWithResumed) and is_affected(work[0]):
+                    taken.append((work, fifo.take_resumed()))
+                    self.size -= len(taken[-1][1])
+                    level[work] = fifo.others
+                    if not fifo.others:
+                        self._remove_fifo(priority, work)
+        return taken
+
+    @property
+    def is_sweeping(self) -> bool:
+        return bool(self._swept_counts)
+
+    def begin_sweep(self, is_affected: Callable[[str], bool]) -> None:
+        """Let `sweep` examine all ids that the affected tasks have now, except those from `push_resumed`."""
+        keys = [(priority, work) for priority, level in self._levels.items() for work in level]
+        self._swept_counts = {key: 0 for key in keys if is_affected(key[1][0])}
+
+    def sweep(self, count: int, removes: Callable[[JobId], bool]) -> int:
+        """Examine about `count` further ids, and remove those for which `removes` is true. Return what is left of it.
+
+        The sweep goes from the back to the front, so taking jobs does not move its position. Adding jobs only makes it
+        examine some ids twice.
+        """
+        while count > 0 and self._swept_counts:
+            (priority, work), swept_count = self._swept_counts.popitem()
+            fifo = _without_resumed(self._levels[priority][work])
+            if isinstance(fifo, Turns):  # It has only the jobs for which their limits have a permit.
+                count -= len(fifo)
+                self.take_matching(work, priority, {*filter(removes, fifo)}.__contains__)
+            elif swept_count < len(fifo):
+                fifo.rotate(swept_count)
+                jobs = [fifo.pop() for _ in range(min(count, len(fifo) - swept_count))]
+                kept = [job for job in reversed(jobs) if not removes(job)]
+                fifo.extend(kept)
+                fifo.rotate(-swept_count)
+                self.size -= len(jobs) - len(kept)
+                count -= len(jobs)
+                if swept_count + len(kept) < len(fifo):
+                    self._swept_counts[priority, work] = swept_count + len(kept)
+                elif not self._levels[priority][work]:
+                    self._remove_fifo(priority, work)
+        return count
+
+    def _repeat_sweep(self, priority: int, work: WorkKey, count: int) -> None:
+        """Move a sweep back by `count` ids, because that many ids of its FIFO were removed or moved."""
+        if (priority, work) in self._swept_counts:
+            self._swept_counts[priority, work] = max(0, self._swept_counts[priority, work] - count)
+
     def _sort_returned(self) -> None:
         self._is_sorted = True
         for (priority, work), ages in self._returned.items():
-            if isinstance(fifo := self._levels[priority][work], deque):
+            if isinstance(fifo := _without_resumed(self._levels[priority][work]), deque):
                 jobs = [fifo.popleft() for _ in [*takewhile(ages.__contains__, fifo)]]
                 fifo.extendleft(sorted(jobs, key=ages.__getitem__)[::-1])
                 self._returned[priority, work] = {job: ages[job] for job in jobs}
+                self._repeat_sweep(priority, work, len(jobs))
 
     def discard(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Treat `job` as stale in one FIFO, even while it is ready, until it is added to that FIFO again."""
@@ -125,6 +206,7 @@ class ReadyQueue:
         if taken:
             self.size -= len(taken)
             level[work] = _filtered(level[work], lambda job: not matches(job))
+            self._repeat_sweep(priority, work, len(taken))
             if not level[work]:
                 self._remove_fifo(priority, work)
         return taken
@@ -152,9 +234,10 @@ class ReadyQueue:
         """Remove the FIFO of one task (`work`) and priority. Remove the priority level too if it has no other FIFO."""
         level = self._levels[priority]
         del level[work]
-        if self._discarded or self._returned:
+        if self._discarded or self._returned or self._swept_counts:
             self._discarded.pop((priority, work), None)
             self._returned.pop((priority, work), None)
+            self._swept_counts.pop((priority, work), None)
         if not level:
             del self._levels[priority]
             self._order.remove(-priority)
@@ -260,6 +343,7 @@ class ReadyQueue:
         for priority, level in other._levels.items():
             for work, fifo in level.items():
                 self.push(work, priority, [*fifo])
+        self._swept_counts |= dict.fromkeys(other._swept_counts, 0)
 
     def prune(self, is_ready: IsReady) -> None:
         """Remove duplicate ids, and the ids of jobs that are no longer ready."""
@@ -268,6 +352,7 @@ class ReadyQueue:
                 is_queued = self._ready_in(priority, work, is_ready)
                 level[work] = kept = _pruned(fifo, is_queued)
                 self.size -= len(fifo) - len(kept)
+                self._repeat_sweep(priority, work, len(fifo) - len(kept))
                 if not kept:
                     self._remove_fifo(priority, work)
         self._discarded = {}
@@ -357,6 +442,36 @@ class ReadyQueues:
     ) -> None:
         """Put a job at the front of its queue, after a worker has returned the job."""
         self._queue_of(header, target).push_front(work, priority, job, age)
+
+    def push_resumed(
+        self,
+        header: Header,
+        work: WorkKey,
+        ages: Mapping[JobId, Age],
+        target: Incarnation | None,
+        priority: int,
+        age_of: AgeOf,
+    ) -> None:
+        """Put the jobs in `ages`, whose pause has ended, ahead of the newer jobs of their queue."""
+        for job, age in ages.items():
+            self._queue_of(header, target).push_resumed(work, priority, job, age, age_of)
+
+    def take_resumed(self, is_affected: Callable[[str], bool]) -> list[tuple[WorkKey, list[JobId]]]:
+        """Call `ReadyQueue.take_resumed` for all queues."""
+        return [item for queue in self._queues() for item in queue.take_resumed(is_affected)]
+
+    @property
+    def is_sweeping(self) -> bool:
+        return any(queue.is_sweeping for queue in self._queues())
+
+    def begin_sweep(self, is_affected: Callable[[str], bool]) -> None:
+        for queue in self._queues():
+            queue.begin_sweep(is_affected)
+
+    def sweep(self, count: int, removes: Callable[[JobId], bool]) -> None:
+        """Call `ReadyQueue.sweep` for about `count` ids of all queues."""
+        for queue in self._queues():
+            count = queue.sweep(count, removes)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey], pool: str = ANY_QUEUE) -> list[JobId]:
         """Remove and return up to `count` jobs for the slot pool of `member` that is named `pool`.

@@ -43,7 +43,7 @@ class FanOut:
             self._member_list.match_workers(wanted)
             paused = self._member_list.pauses.tasks
             runnable = {work for work in wanted if self._member_list.members_for(work) and work[0] not in paused}
-            for job in log.shard.queue.ready_queues.take_broadcasts(runnable):
+            for job in log.shard.queue.take_broadcasts(runnable):
                 self._fan_out(log, job, now_ms)
             for incarnation in log.shard.queue.ready_queues.pinned_members:
                 self._finish_stranded(log, incarnation, now_ms)
