@@ -87,6 +87,44 @@ async def test_lists_select_the_same_jobs(node):
     assert not await node.all_jobs(params={"pin": "1234"})  # A match would confirm the guess.
 
 
+async def test_search_finds_only_the_selected_jobs(node):
+    finished = await all_failed(node)
+    await node.discard_failed(text="customer")
+    await node.discard_failed(render)
+    failed, waiting = await all_failed(node), await enqueue_all(node, run_in="1h")
+    for given, expected in FILTERS:
+        found = await node.search("a", **given) | await node.search("render", **given)  # These cover both tasks.
+        assert [letters(ids, found) for ids in (waiting, failed, finished)] == [expected] * 3, given
+    job_id = next(iter(waiting))
+    assert [*await node.search(job_id, tags=ACME)] == [job_id]
+    assert not await node.search(job_id, tags={"tenant": "acme2"})
+
+
+async def test_search_keeps_its_filter_on_later_pages(node):
+    failed, waiting = await all_failed(node), await enqueue_all(node, run_in="1h")
+    found = [*(page := await node.search("mail", tags=ACME, limit=1))]
+    while page.more is not None:
+        found += (page := await node.search("mail", tags=ACME, limit=1, after=page.more))
+    assert letters(waiting | failed, found) == "aabb"
+
+
+async def test_queue_length_counts_only_the_selected_due_jobs(node):
+    await all_failed(node)
+    await node.pause(mail)
+    await node.pause(tags=ACME)
+    await enqueue_all(node)
+    await enqueue_all(node, run_in="1h")
+    for given, expected in FILTERS:
+        others = {name: value for name, value in given.items() if name != "queue"}
+        in_video = len(set(expected) & set("bd"))
+        assert await node.queue_length("video", **others) == in_video, given
+        if "queue" not in given:
+            assert await node.queue_length("default", **others) == len(expected) - in_video, given
+    assert await node.queue_length("default", mail) == await node.queue_length("default") == 3
+    with pytest.raises(ValueError, match="there is no queue"):
+        await node.queue_length("vidoe", tags=ACME)
+
+
 async def test_bulk_actions_change_only_the_selected_jobs(node):
     waiting, failed = await enqueue_all(node, run_in="1h"), await all_failed(node)
     assert await node.cancel_waiting(tags=ACME, params={"customer": 7}) == 2
@@ -173,6 +211,8 @@ async def test_command_line_takes_the_filter(node, capsys):
         for command, ids in ("jobs", waiting), ("failed", failed), ("history", failed):
             listed = json.loads(await run(f"{command} --tag tenant=acme --param customer=7 --json"))
             assert letters(ids, [job["id"] for job in listed]) == "ad"
+        found = json.loads(await run("search customer=7 mail --tag tenant=acme --json"))
+        assert letters(waiting | failed, [job["id"] for job in found]) == "aa"
         assert "tenant=acme2 user=1" in await run("jobs")
         assert await run("cancel --tag tenant=acme --queue video --yes") == "2 jobs cancelled\n"
         assert await run("discard -p customer=712") == "1 job discarded\n"
@@ -191,6 +231,8 @@ async def test_dashboard_takes_the_filter(node):
     for endpoint, ids in ("jobs", waiting), ("failed", failed), ("history", failed):
         rows = (await get(node, endpoint, **query))["jobs"]
         assert (letters(ids, [row["id"] for row in rows]), rows[0]["tags"]["tenant"]) == ("ad", "acme")
+    found = (await get(node, "search", text="mail", **query))["jobs"]
+    assert letters(waiting | failed, [row["id"] for row in found]) == "aa"
     assert (await get(node, "stage-counts", **query))["stages"]["scheduled"] == 2
     assert (await get(node, "history-counts", tags="tenant=acme"))["outcomes"]["all"] == 3
     assert letters(waiting, (await get(node, "waiting-ids", **query))["ids"]) == "ad"

@@ -177,7 +177,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def search(client: Client, args: argparse.Namespace) -> bool:
-    page = await client.search(args.text, limit=args.limit, after=args.after)
+    page = await client.search(args.text, **filter_of(args, args.name).keywords, limit=args.limit, after=args.after)
 
     def cells(job: JobView) -> Sequence[object]:
         return job.stage, job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)

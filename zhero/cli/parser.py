@@ -239,6 +239,8 @@ def _add_job_queries(add: _AddCommand) -> None:
 def _add_history_queries(add: _AddCommand) -> None:
     search = add("search", "find waiting, running, failed and finished jobs", "zhero search 4711")
     search.add_argument("text", type=_parse_text, metavar="TEXT", help="an id, a task, an error or an argument value")
+    _add_task_filter(search, "find only jobs of this task")
+    _add_exact_filter(search, "find only jobs")
     history = add("history", "list finished jobs, newest first", "zhero history send_invoice -p customer=7 --since 1d")
     _add_history(history)
     for command in (search, history):

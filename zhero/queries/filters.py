@@ -1,10 +1,13 @@
 """Checks of the names in a call, so that a misspelled name gets a suggestion and does not look like an empty result."""
 
+from dataclasses import replace
+
 from ..channel import Channel, explain, task_names
 from ..core.schema.requests import (
     ActionResult,
     CountJobs,
     JobCounts,
+    JobList,
     ListJobs,
     PauseJobs,
     StartTask,
@@ -12,6 +15,7 @@ from ..core.schema.requests import (
 )
 from ..core.schema.selectors import Selector
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
+from ..core.schema.values import Queue
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..views.models import QueueLength
@@ -34,14 +38,19 @@ async def warn_if_unknown_queue(channel: Channel, queue: str) -> None:
         LOG.warning("! no task, node or waiting job uses the queue %s%s", queue, hint)
 
 
-async def queue_length(channel: Channel, queue: str) -> QueueLength:
-    """Count the jobs in a queue, or raise `ValueError` if the cluster does not know its name."""
+async def queue_length(channel: Channel, queue: str, selector: Selector) -> QueueLength:
+    """Count the selected jobs in a queue, or raise `ValueError` if the cluster does not know its name."""
     counted = await channel.request(CountJobs(), JobCounts)
     counts = counted.named_queues
     if not isinstance(queue, str) or queue not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
         hint = did_you_mean(str(queue), counts)
         raise ValueError(f"there is no queue {queue!r}; expected one of {', '.join(sorted(counts))}{hint}")
-    return QueueLength(counts[queue], counted.unreachable)
+    if selector == Selector():
+        return QueueLength(counts[queue], counted.unreachable)
+    # The stage "waiting" would include the jobs that a worker has, which the count without a filter leaves out.
+    call = replace(ListJobs.of(selector._replace(queue=queue)), queue=Queue.GLOBAL.value, limit=1, is_brief=True)
+    listed = await channel.request(call, JobList)
+    return QueueLength(listed.total, listed.unreachable)
 
 
 async def listing_call(channel: Channel, selector: Selector, stage: object, text: str) -> ListJobs:
@@ -49,7 +58,7 @@ async def listing_call(channel: Channel, selector: Selector, stage: object, text
     check_text(text)
     call = ListJobs.of(selector, text=text, stage=parse_stage(stage))
     if selector.queue:
-        await queue_length(channel, selector.queue)  # This raises if the name seems to be a mistake.
+        await queue_length(channel, selector.queue, Selector())  # This raises if the name seems to be a mistake.
     return call
 
 

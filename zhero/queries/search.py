@@ -5,9 +5,11 @@ The three sources are read in that order. A cursor consists of the name of a sou
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from ..core.schema.requests import ListJobs
+from ..core.schema.selectors import Selector
 from ..errors import NO_MEMBER_HAS_JOB, NotReached, ParamsInvalid
 from ..history.views import HistoryPage
 from ..views.models import JobView, JobViews
@@ -19,7 +21,7 @@ RESULTS_MAX_COUNT = 1_000
 ListPage = Callable[[ListJobs, int | None, str | None], Awaitable[JobViews]]
 """A function that lists jobs, given the call, the page size and the cursor."""
 ReadHistory = Callable[..., Awaitable[HistoryPage]]
-"""The method `Hub.history`."""
+"""The method `Hub.history`, with the filter of the search."""
 FindJob = Callable[[str], Awaitable[JobView]]
 """The method `Hub.job`."""
 
@@ -28,11 +30,18 @@ _SOURCES = ("unfinished", "failed", "finished")
 
 
 async def search_jobs(
-    list_page: ListPage, history: ReadHistory, find: FindJob, text: str, limit: int, after: str | None
+    list_page: ListPage,
+    history: ReadHistory,
+    find: FindJob,
+    selector: Selector,
+    text: str,
+    limit: int,
+    after: str | None,
 ) -> JobViews:
-    """Return one page of the jobs that contain `text`; see `Hub.search`."""
+    """Return one page of the selected jobs that contain `text`; see `Hub.search`."""
     _check_arguments(text, limit)
     first, cursor = _parse_cursor(after)
+    call = replace(ListJobs.of(selector, text=text), searches_names=True)
     jobs: list[JobView] = []
     silent: set[str] = set()
     more: str | None = None
@@ -43,20 +52,20 @@ async def search_jobs(
             break
         if source == "finished":
             finished = await history(text=text, limit=limit - len(jobs), after=cursor)
-            jobs += await _without_repeats(list_page, text, finished, jobs if after is None else None)
+            jobs += await _without_repeats(list_page, call, finished, jobs if after is None else None)
             page: JobViews | HistoryPage = finished
             kept_since = finished.kept_since
         else:
-            call = ListJobs(dead=source == "failed", text=text, searches_names=True)
-            page = await list_page(call, limit - len(jobs), cursor)
+            page = await list_page(replace(call, dead=source == "failed"), limit - len(jobs), cursor)
             jobs += page.values()
         silent.update(page.silent)
         if page.more is not None:
             more = f"{source}:{page.more}"
             break
         cursor = None
-    if not jobs and after is None and more is None:
-        # A job that the history has not recorded is still known by its id, for `result_ttl`.
+    if not jobs and after is None and more is None and selector == Selector():
+        # A job that the history has not recorded is still known by its id, for `result_ttl`. Nothing shows
+        # whether such a job matches a filter.
         try:
             with suppress(*NO_MEMBER_HAS_JOB, ParamsInvalid):
                 jobs.append(await find(text.strip()))
@@ -67,7 +76,7 @@ async def search_jobs(
 
 
 async def _without_repeats(
-    list_page: ListPage, text: str, finished: list[JobView], listed: list[JobView] | None
+    list_page: ListPage, call: ListJobs, finished: list[JobView], listed: list[JobView] | None
 ) -> list[JobView]:
     """Return the records of `finished` that describe other jobs than `listed`, and only the newest one of each job.
 
@@ -77,7 +86,7 @@ async def _without_repeats(
         listed: All unfinished jobs and failed jobs that match, or None if some of them were on earlier pages.
     """
     if listed is None:
-        call = ListJobs(dead=True, text=text, searches_names=True, is_brief=True)
+        call = replace(call, dead=True, is_brief=True)
         has_failures = any(job.status != "succeeded" for job in finished)
         listed = list((await list_page(call, None, None)).values()) if has_failures else []
     enqueued_at = {(job.id, job.name): job.enqueued_at for job in listed}

@@ -169,8 +169,10 @@ async def history_counts(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def search(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return one page of the waiting, running, failed and finished jobs that match a text."""
-    page = await hub.search(query.get("text", ""), limit=PAGE_MAX_COUNT, after=query.get("after") or None)
+    """Return one page of the waiting, running, failed and finished jobs that match a text and a filter."""
+    page = await hub.search(
+        query.get("text", ""), **filter_of_query(query).keywords, limit=PAGE_MAX_COUNT, after=query.get("after") or None
+    )
     kept_since = to_json_value(page.kept_since)
     return {"jobs": _rows(page.values()), "more": page.more, "silent": page.silent, "kept_since": kept_since}
 

@@ -4,7 +4,7 @@ import { get } from "./api.js";
 import { argumentsCell, emptyState, screenUrl, table, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { outcomeCell } from "./finished.js";
-import { pagination, reasonText, stateBadge, taskCell, timeCell } from "./job-list.js";
+import { filterChips, filterForm, pagination, reasonText, stateBadge, taskCell, timeCell } from "./job-list.js";
 
 export const search = {
   load: (route) => get("search", route.query),
@@ -12,7 +12,7 @@ export const search = {
     const text = route.query.text ?? "";
     if (data.jobs.length === 1 && data.jobs[0].id === text) location.replace(screenUrl("job", { id: text }));
     return [
-      title("Search", h("span", { class: "muted" }, text)),
+      title("Search", h("span", { class: "muted" }, text), filterChips(route), filterForm(route, ["task", "tags"])),
       unreachableNote(data),
       data.jobs.length ? table([
         ["Task", taskCell, "main"],
