@@ -77,6 +77,21 @@ async def test_cancelled_expired_and_paused_items_use_no_permit():
         assert calls == [[0], [3]]
 
 
+async def test_permitted_call_replaces_items_that_have_left():
+    embed, calls = recording(key=lambda number: number < 0)
+    async with TestNode([embed]) as node:
+        await results([await embed.enqueue(0)])
+        jobs = await embed.enqueue_many([1, 2, 3, 4, 5, 6])
+        await embed.enqueue(-1)
+        await embed.options(expires=1.5 * HOUR).enqueue(7)
+        await node.advance(60)
+        for job in jobs[0], jobs[1], jobs[3], jobs[4]:
+            await job.cancel()
+        await node.advance(3 * HOUR)
+        assert calls == [[0], [3, 6, 7], [-1]]
+        assert not await node.all_jobs("embed")
+
+
 async def test_backlog_stays_in_the_queue_and_urgent_items_go_first():
     embed, calls = recording()
     async with TestNode([embed], workers=2) as node:

@@ -70,6 +70,10 @@ class _Group:
         self.priority = call.header.priority
         self.expires_at_ms: dict[JobId, int] = {}
 
+    @property
+    def is_full(self) -> bool:
+        return len(self.call.items) >= self.full_count or self.call.size_bytes >= CALL_MAX_BYTES
+
 
 class _Task:
     """The collecting calls of one task, oldest first, and the arrival time of the last item that was overdue."""
@@ -167,7 +171,7 @@ class Batches:
             added_count += 1
             if run.expires_in_ms is not None:
                 call.start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
-            if len(call.items) >= group.full_count or call.size_bytes >= CALL_MAX_BYTES:
+            if group.is_full:
                 del self._open[group.key]
                 break
         self._count_items(call, added_count)
@@ -323,9 +327,34 @@ class Batches:
     def _queue_permitted(self, call: BatchRun) -> None:
         self._call_counts[call.pool] += call.batching is not None
         with self._pools.lock:
+            self._refill(self._unstarted[call.job])
             self._pools.add([call])
             self._pools.by_name[call.pool].queue.rotate()  # The rate has counted the call, so it gets the next slot.
         self._wake()
+
+    def _refill(self, group: _Group) -> None:
+        """Fill a permitted call from the other calls of its kind, oldest first. The caller holds the pools' lock.
+
+        A call that was full has stopped accepting items, but some may have left it while it waited.
+        """
+        call = group.call
+        others = (
+            [] if group.is_full else [it for it in self._unstarted.values() if it.key == group.key and it is not group]
+        )
+        for other, run in ((it, item) for it in others for item in [*it.call.items.values()]):
+            self.take(run.job)
+            self.calls[run.job], call.items[run.job] = call, run
+            call.size_bytes += len(run.params)
+            self._count_items(call, 1)
+            group.priority = max(group.priority, run.header.priority)
+            if run.job in other.call.start_by:
+                call.start_by[run.job] = other.call.start_by.pop(run.job)
+            if run.job in other.expires_at_ms:
+                group.expires_at_ms[run.job] = other.expires_at_ms.pop(run.job)
+            if group.is_full:
+                if self._open.get(group.key) is group:
+                    del self._open[group.key]
+                return
 
     def renew_permit(self, slots: Slots) -> Awaitable[object] | None:
         """Remove the first call of a pool if its permit is outdated. The caller holds the pools' lock.
