@@ -7,6 +7,7 @@ that never had the job's shard explains nothing, and neither does a node that ha
 from collections import Counter
 from collections.abc import Iterable
 
+from ...core.jobs.lineage import answer_mark
 from ...core.jobs.shard import Shard
 from ...core.replication.log import ShardLog
 from ...core.schema.entries import Imported, Put
@@ -115,6 +116,10 @@ class HoldChecker:
         # After a restart, a job is in a log without any entry that names it. Its hold can still await that log.
         if not logs.isdisjoint(self._evicted_logs) or record.awaited_log in self._evicted_logs:
             return "a shard had evicted its log"
+        # The answer of a retired peer shares the bound of the logs, and that peer cannot give it again.
+        retired = {it.incarnation.node for it in self._kept_logs if self._has_lost_id(it)} & {*record.awaited_nodes}
+        if any(answer_mark(record.awaited_log, node) in self._evicted_logs for node in retired):
+            return "a shard had evicted the answer of a retired peer"
         return "its id had expired while its node was away" if _is_undecidable(record, shard, now_ms) else ""
 
     def _has_lost_id(self, exited: SimNode) -> bool:
