@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.patching import Patch, wrap
+from tests.support.scripts import Script
 from zhero.codec.dynamic_schedules import request_call
 from zhero.codec.values import encode
 from zhero.core.dynamic_schedules import rules as schedule_rules
@@ -22,6 +23,7 @@ from zhero.core.dynamic_schedules.records import (
 )
 from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
 from zhero.core.engine import Engine
+from zhero.core.jobs.lineage import Lineage
 from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import CheckpointSaved, Done, Due, Entry, Moved, Put, Replaced, ScheduleStopped
@@ -193,3 +195,39 @@ def test_paused_dynamic_schedule_that_keeps_running_is_detected(
     wrap(DynamicScheduler, "_run", run_despite_pause)(monkeypatch)
     with pytest.raises(InvariantViolation, match="ran after it was paused or removed"):
         simulation.run_until(simulation.now_us + 5 * SECOND_US)
+
+
+def return_with_a_finished_job_in_the_intake() -> Script:
+    """Restart a node whose intake has a job that has finished elsewhere. The job's task saves checkpoints."""
+    task = SimTask(TaskSpec("resumable"), checkpoints=1)
+    script = Script("a", "b", tasks=[task])
+    script.form_cluster("a", "b")
+    for _ in range(2):  # The intake opens once the backup has acknowledged an entry.
+        script.enqueue("a", task)
+        script.wait(seconds=1)
+    script.block_loop("a", seconds=5)
+    job = script.enqueue("a", task)
+    script.require(job not in script.node("a").engine.status.shards.own.shard, "only the intakes have the job")
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    for name in "ab":
+        script.set_workers(name, 0)
+    script.start("a")
+    script.wait_until_healthy()
+    return script
+
+
+def test_finished_job_that_a_recovery_adds_and_a_merge_removes_is_not_stale() -> None:
+    script = return_with_a_finished_job_in_the_intake()
+    script.set_workers("b", 1)
+    script.finish()
+
+
+def test_finished_job_that_a_recovery_adds_and_a_merge_keeps_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    wrap(Lineage, "finished_among", lambda *_: [])(monkeypatch)
+    wrap(Shard, "is_gone", lambda *_: False)(monkeypatch)
+    simulation = return_with_a_finished_job_in_the_intake().simulation
+    assert simulation.cluster_checker is not None
+    violation = simulation.cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us)
+    assert "still has the state from before a completion" in str(violation)

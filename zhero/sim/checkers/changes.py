@@ -147,13 +147,16 @@ class ChangeChecker:
     def find_stale(self, live_nodes: list[SimNode], now_us: int) -> InvariantViolation | None:
         """Return an error if a primary has a stale state although the newer state still exists, or else None."""
         exemptions: list[str] = []
+        # A finished job is stale only in a shard that has it. It can have a lineage, because a recovery adds the jobs
+        # of the intake again, and only the following merge removes those that have finished.
+        unfinished = [subject for subject in self._lineages if subject not in self._completions]
         for node in live_nodes:
             for log in node.engine.status.shards:
                 finished = [job for job in log.shard.jobs.live() if job in self._completions]
                 if any(other.engine.status.shards.own.shard.lineage.is_full for other in live_nodes):
                     # A journal that the cluster has forgotten cannot be compared, so its jobs stay held.
                     finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.HELD]
-                for subject in (*self._lineages, *finished):
+                for subject in (*unfinished, *finished):
                     change = self._find_newer(log, subject)
                     if change is None or self._find_loss(change, now_us):
                         continue
