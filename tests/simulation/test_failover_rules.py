@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import permutations
+from random import Random
 
 import pytest
 
@@ -25,7 +26,7 @@ from zhero.core.schema.requests import (
     Leave,
     RetryFailedJob,
 )
-from zhero.core.schema.values import FailureHandler, JobState, Outcome, Status, TaskSpec
+from zhero.core.schema.values import FailureHandler, JobState, Outcome, Run, RunReport, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
@@ -208,6 +209,39 @@ def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> No
     script.wait(seconds=15)
     tokens = [(started.run.epoch, started.run.attempt) for started in script.runs_of(job)]
     script.expect(len(set(tokens)) == len(tokens), "P2: two runs have the same fencing token", job)
+
+
+class FailsForGoodOnce(SimTask):
+    """A task whose jobs become failed jobs in their first attempt, and succeed in any later one."""
+
+    def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
+        if run.attempt == 1:
+            return SimTask(self.spec, (1_000, 1_000), (("raise", 1),), retries=0).draw_run(run, rng)
+        return super().draw_run(run, rng)
+
+
+def test_token_increases_after_a_merge_has_lowered_the_attempt_number() -> None:
+    task = FailsForGoodOnce(TaskSpec("fails"), run_ms=(20_000, 20_000))
+    script = Script("a", "b", tasks=[task])
+    script.set_workers("b", 0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", task)
+    script.wait_until(lambda: script.runs_of(job))
+    script.wait(seconds=0.1)
+    script.cut("a", "b")
+    script.wait_until(lambda: job in script.node("a").engine.status.shards.own.shard.dead)
+    script.wait(seconds=1)
+    script.kill("a")
+    script.set_workers("b", 1)
+    script.wait_until(lambda: len(script.runs_of(job)) == 2)
+
+    script.heal_network()
+    script.start("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.require(script.call("b", RetryFailedJob(job)) == ActionResult(True), "the merge has kept the failure")
+    script.wait_until(lambda: len(script.runs_of(job)) == 3)
+    _, earlier, later = [(started.run.epoch, started.run.attempt) for started in script.runs_of(job)]
+    script.expect(earlier < later, "P2: a fencing token did not increase", job)
 
 
 def test_clusters_that_have_never_met_run_one_custom_id_with_different_tokens() -> None:

@@ -70,6 +70,7 @@ class ShardMerge:
         self._is_member = is_member
         self.target = target
         self._source = source
+        self._target_epoch = target.shard.epoch
         self._known, log_id = dict(included.known_logs), log_id_of(source)
         self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
         self._source_logs = self._known.copy()
@@ -216,6 +217,9 @@ class ShardMerge:
         self._replaced.reissue(self.target)
         last = self._transfers.finish(known)
         last.forgotten_logs, last.progress = self._forgotten, self._freed.finish(now_ms)
+        # The merge may have replaced a job with a copy that has a lower attempt number. Each chunk has raised the epoch
+        # above the source's. This one raises it above the target's, so that the job's fencing token still increases.
+        last.epoch = self._target_epoch
         self.target.append(Imported(self._source, last))
         record_overflow(self.target)
         release_unjournaled(self.target, now_ms)

@@ -19,7 +19,7 @@ NO_VERSION = Version(0, 0)
 """The placeholder version for state that has never changed, or that was written by zhero 0.2.0 or earlier."""
 
 GENERATION = 1 << 16
-"""The number of epochs in one generation. A handoff adds 1 to the epoch, and a failover starts the next generation."""
+"""The number of epochs in one generation. A merge adds 1 to the epoch, and a failover starts the next generation."""
 _RESTART_EPOCHS = 512
 _FIRST_EPOCHS = GENERATION // 2 - 4_096  # The rest of each half is left for handoffs and merges.
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import MAIL, SPECS, live_jobs, prepared, replace_node
-from tests.support.shard_logs import DUE_MS, HEADER, merged, new_log
+from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
 from zhero.codec.values import encode
 from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.jobs import lineage
@@ -330,3 +330,11 @@ def test_half_merged_shard_overlaps_with_a_copy_that_is_older_than_its_source():
     assert target.shard.lineage.known[lineage.log_id_of(original.id)] == lineage.UNCLAIMED
     merge.finish(1_000)
     assert target.shard.lineage.transferred.complete_logs >= source.shard.lineage.transferred.complete_logs
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(9, 5), (5, 5), (5, 9)])
+def test_merge_raises_the_epoch_above_both_sides(ours: int, theirs: int) -> None:
+    target, source = new_log("target"), new_log("source")
+    target.shard.epoch, source.shard.epoch = ours, theirs
+    merge_into(target, source)
+    assert target.shard.epoch == max(ours, theirs) + 1
