@@ -24,6 +24,7 @@ from tests.support.waiting import until
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.cluster.seeds import REFRESH_INTERVAL_S
 from zhero.core.schema.ids import NodeId
+from zhero.runtime import client_channel
 from zhero.views.events import MemberEventKind
 
 pytestmark = pytest.mark.slow
@@ -404,6 +405,27 @@ def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
             finally:
                 process.send_signal(signal.SIGCONT)
             await wait_joined(one, others=("two",))
+
+    asyncio.run(main())
+
+
+def test_client_continues_with_a_node_that_has_rejoined(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(client_channel, "UNANSWERED_HELLOS_MAX", 1_000)  # It must not find the node by giving up on it.
+
+    async def main() -> None:
+        async with zhero.Node([add], name="one", **QUICK) as one, child("two") as process:
+            await wait_joined(one, others=("two",))
+            (endpoint,) = [member.endpoint for member in one.members() if member.name == "two"]
+            async with zhero.Client(CLUSTER, [endpoint], timeout=TIMEOUT_S) as client:
+                events = one.events()
+                process.send_signal(signal.SIGSTOP)
+                try:
+                    await next_event(events, "died")
+                finally:
+                    process.send_signal(signal.SIGCONT)
+                await wait_joined(one, others=("two",))
+                jobs = await asyncio.gather(*[add.on(client).enqueue(a=number, b=1) for number in range(5)])
+                assert [await job.result() for job in jobs] == [1, 2, 3, 4, 5]
 
     asyncio.run(main())
 

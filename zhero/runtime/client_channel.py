@@ -357,7 +357,8 @@ class ClientChannel(Channel):
     def _adopt(self, greeted: GreetedNode) -> tuple[ClientConnection, Welcome]:
         """Receive the further frames of a connection whose handshake is complete."""
         connection, welcome = greeted.connection, greeted.welcome
-        connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
+        on_lost, on_rejoined = partial(self._on_disconnect, connection, welcome), partial(self._on_rejoin, connection)
+        connection.open(self._handle_frame, lambda why: None, on_lost, on_rejoined)
         if greeted.is_leaving:
             self._suspect_connection = connection  # use a stopping node only if no other node replies
         return connection, welcome
@@ -369,6 +370,16 @@ class ClientChannel(Channel):
         task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
         self._probes.add(task)
         task.add_done_callback(self._probes.discard)
+
+    def _on_rejoin(self, connection: ClientConnection) -> None:
+        """Repeat the calls that a node may have ignored, because it has rejoined under a new incarnation."""
+        for ref, in_flight in self._in_flight.items():
+            if in_flight.connection is not connection or in_flight.future.done():
+                continue
+            if not in_flight.is_sent:
+                fail_waiter(in_flight.future, NotReached(f"node {self.welcome.member.name} has ended the upload"))
+            elif not isinstance(in_flight.call, NEVER_RESENT_CALLS):
+                self._send_again(ref, in_flight)
 
     async def _probe_node(self, connection: ClientConnection, name: str) -> None:
         """Check whether the node behind a lost connection has exited, by testing whether its port is closed.

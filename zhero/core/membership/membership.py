@@ -161,7 +161,11 @@ class Membership:
         """
         sender, local = frame.sender, self._member_list.local.incarnation
         if frame.to is not None and frame.to != local:
-            return []  # for another process or an old incarnation; our heartbeats correct the sender
+            # Heartbeats correct a member, and the reply to `Hello` corrects a client. Its calls are not carried out,
+            # because it may have sent them to another node since.
+            is_client = sender not in self._member_list and sender not in self._member_list.departed
+            is_call = any(isinstance(message, CLIENT_MESSAGES) for message in frame.messages)
+            return [Hello()] if is_client and is_call and frame.to.is_same_process(local) else []
         member = self._member_list.members.get(sender)
         if member is self._member_list.local:
             return []

@@ -34,6 +34,9 @@ class Incarnation(NamedTuple):
     boot: int
     rejoin_count: int
 
+    def is_same_process(self, other: Incarnation) -> bool:
+        return self.node == other.node and self.boot == other.boot
+
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:

@@ -3,7 +3,7 @@
 libzmq connects in the background and reconnects after a loss. Frames that are sent in the meantime are queued or lost,
 so only a reply proves that a frame has arrived.
 
-Incoming data never raises an exception: invalid bytes, and frames from or for another incarnation, are dropped. A frame
+Incoming data never raises an exception: invalid bytes, and frames from or for another process, are dropped. A frame
 is limited to `FRAME_MAX_BYTES`, and larger payloads travel in chunks (see `exchange.py`). libzmq's queues are limited
 by high-water marks.
 """
@@ -48,7 +48,7 @@ class ClientConnection:
         key: The id of the encryption key that the node uses.
 
     Attributes:
-        peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.
+        peer: The node's latest incarnation. While it is None, frames from any node at the endpoint are accepted.
         has_exited: Whether the node's process is known to have ended.
 
     Raises:
@@ -73,6 +73,7 @@ class ClientConnection:
         self._batch: list[Message] = []  # sent in the next loop iteration
         self._is_closed = False
         self._on_lost: Callable[[], None] | None = None
+        self._on_rejoined: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
         self._exchange = PayloadExchange(
             tag,
@@ -108,6 +109,7 @@ class ClientConnection:
         on_frame: Callable[[Frame], None],
         on_rejected: Callable[[str], None],
         on_lost: Callable[[], None] | None = None,
+        on_rejoined: Callable[[], None] | None = None,
     ) -> None:
         """Start reading from the socket.
 
@@ -115,8 +117,10 @@ class ClientConnection:
             on_frame: Called with each frame from the node.
             on_rejected: Called with the reason if the node has another cluster name, version or secret.
             on_lost: Called when an established connection is lost. libzmq keeps trying to reconnect.
+            on_rejoined: Called when the node has a new incarnation. It has ignored the frames for the old one since.
         """
         self._on_frame, self._on_rejected, self._on_lost = on_frame, on_rejected, on_lost
+        self._on_rejoined = on_rejoined
         self._socket.start()
 
     def close(self, linger_ms: int) -> None:
@@ -202,8 +206,14 @@ class ClientConnection:
         except wire.WireError as error:
             self._on_rejected(str(error))
             return
-        if not self._keyring.is_authorized(item.sender.node, self._key) or self.peer not in (None, item.sender):
+        if not self._keyring.is_authorized(item.sender.node, self._key):
             return
+        if (peer := self.peer) is not None and peer != item.sender:
+            if not peer.is_same_process(item.sender) or item.sender < peer:
+                return
+            self.peer = item.sender
+            if self._on_rejoined is not None:
+                self._on_rejoined()
         if isinstance(item, packets.Packet):
             self._exchange.handle(item)
         elif item.to in (None, self._local) and (frame := self._exchange.admit(item, len(data))) is not None:
