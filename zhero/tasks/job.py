@@ -45,7 +45,8 @@ class Job(Generic[R_co]):
     `enqueue` and `Task.get_job` return a `Job`; do not create one yourself. The handle stores only the job's id.
     Dropping the handle, or cancelling a wait for the result, does not affect the job.
 
-    `existed` can also be true for a new job, if a node failed and zhero had to repeat the request.
+    If a node fails during the call, zhero repeats it. `existed` is then true for a new job only if its custom id has
+    over 200 characters, or if its result has expired meanwhile.
 
     Attributes:
         task: The name of the job's task.

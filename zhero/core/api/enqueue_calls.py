@@ -25,7 +25,7 @@ from ..rules.merged_enqueues import check_merged, single_call, split_by_delay
 from ..rules.releases import Feature
 from ..schema.effects import Caller
 from ..schema.entries import Put
-from ..schema.ids import keyed_id
+from ..schema.ids import JobId, keyed_id
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.schedules import check_periodic_enqueue
@@ -240,6 +240,7 @@ class EnqueueCalls:
         """Store the jobs of a merged call, like `_store`. A refusal affects only its own job."""
         admission = self._admission
         results, logs = EnqueueResults([], [], []), dict[ShardLog, None]()
+        answered = set[JobId]()
         for part in split_by_delay(call):
             if admission.can_put_together(part) and admission.validate(part) is None:
                 answer, holder = self._store(log, part, now_ms)
@@ -249,6 +250,7 @@ class EnqueueCalls:
                         results.existed += [index for index, (job, (requested, _)) in pairs if job != requested]
                     results.jobs += answer.jobs
                     logs[log] = logs[holder] = None
+                    answered.update(answer.jobs)
                     continue
             for index, (requested, _) in enumerate(part.jobs):
                 single = single_call(part, index)
@@ -258,10 +260,12 @@ class EnqueueCalls:
                     results.refusals.append((len(results.jobs), answer))
                     results.jobs.append(requested)
                     continue
-                if answer.existed:
+                # The callers of a merged call share its `call_id`, but only the first with an id has created the job.
+                if answer.existed or (call.keyed and requested in answered):
                     results.existed.append(len(results.jobs))
                 results.jobs += answer.jobs
                 logs[holder] = None
+                answered.add(requested)
         # An owner that has stopped has stored nothing, and the call must go to its successor.
         if leaving := [refused for _, refused in results.refusals if refused.reason is Refusal.LEAVING]:
             return leaving[0], []

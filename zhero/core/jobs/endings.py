@@ -273,8 +273,10 @@ def _finish_alike(header: Header, other: Header | None) -> bool:
     """Return whether jobs with different headers, such as jobs with custom ids, can share a `FinishedBatch`."""
     if other is None or header.task != other.task or header.result_ttl_ms != other.result_ttl_ms:
         return False
+    if header.call_id != other.call_id:
+        return False
     return not (header.carried or other.carried) or labels_at_end(header) == labels_at_end(other)
 
 
 def _source(header: Header, enqueued_at_ms: int) -> Source:
-    return header.carried and labels_at_end(header), enqueued_at_ms
+    return header.carried and labels_at_end(header), enqueued_at_ms, header.call_id

@@ -86,7 +86,7 @@ class Matcher:
         store = shard.results
         for jobs in batched(store.with_outcomes(), RECORDS_COUNT, strict=False):
             sources = [(job, source) for job in jobs if (source := store.source_of(job)) is not None]
-            yield [job for job, (labels, at_ms) in sources if self._version_of(job, labels, at_ms)]
+            yield [job for job, (labels, at_ms, _) in sources if self._version_of(job, labels, at_ms)]
 
     def clear_headers(self, shard: Shard) -> Iterator[list[JobId]]:
         """Remove the erased tags from the shard's table of headers, unless a job still has them."""

@@ -50,8 +50,8 @@ _EVICTED = "the node evicted the details, because it had reached max_bytes"
 TOMBSTONE_MIN_MS = 60_000
 """Minimum time for which a shard remembers that a job has finished, even if the job's `result_ttl` is shorter."""
 
-Source = tuple[CarriedHeaders, int]
-"""What an erasure must know of a finished job: its labels (see `schema/tags.py`), and when it was enqueued."""
+Source = tuple[CarriedHeaders, int, int]
+"""Where a finished job came from: its labels (see `schema/tags.py`), when it was enqueued, and `Header.call_id`."""
 
 
 class _ResultGroup:
@@ -167,7 +167,7 @@ class ResultStore:
         `jobs` must not contain duplicates. The store keeps a reference to the `jobs` list and does not copy it.
         """
         first = outcomes[0]
-        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms, self._last_index(), source or ((), at_ms))
+        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms, self._last_index(), source or ((), at_ms, 0))
         is_large = first is not SUCCEEDED and first.size > SMALL_OUTCOME_BYTES
         if len(outcomes) > 1 and (is_large or not all(map(is_, outcomes, repeat(first)))):
             results = {
@@ -224,9 +224,9 @@ class ResultStore:
         child_outcomes = self._child_outcomes.get(job)
         at_ms = group.expires_at_ms - group.ttl_ms
         exported = None if child_outcomes is None else list(child_outcomes.items())
-        (labels, enqueued_at_ms), window = group.source, self._unique_windows.get(job)
+        (labels, enqueued_at_ms, call_id), window = group.source, self._unique_windows.get(job)
         age_ms = max(0, at_ms - enqueued_at_ms)
-        return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, window, labels, age_ms)
+        return StoredResult(job, group.outcome_of(job), at_ms, group.ttl_ms, exported, window, labels, age_ms, call_id)
 
     def add_unique_window(self, job: JobId, window: UniqueWindow) -> None:
         """Record that duplicates of the finished `job` must be rejected until the time given in `window`.
@@ -318,7 +318,7 @@ class ResultStore:
                     None if result.child_outcomes is None else dict(result.child_outcomes),
                     result.at_ms,
                     result.ttl_ms,
-                    (result.labels, result.at_ms - result.age_ms),
+                    (result.labels, result.at_ms - result.age_ms, result.call_id),
                 )
                 if result.unique_window is not None:
                     self.add_unique_window(result.job, result.unique_window)

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.engine_cluster import T, form_cluster
+from tests.support.engine_cluster import Peer, T, form_cluster
 from tests.support.pods import job_count
-from zhero.core.schema.ids import NO_JOB, JobId
+from zhero.core.limits import Limits
+from zhero.core.rules.merged_enqueues import answers_by_job, merge_calls
+from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep
 from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
@@ -105,3 +107,31 @@ def test_at_most_once_job_in_doubt_is_accepted_once_the_first_owner_is_back():
     cluster.run(1_000)
     assert (caller.replies[during], caller.replies[after]) == (IN_DOUBT, Accepted([job]))
     assert len(cluster.runs_of([job])) == 1
+
+
+def custom(key: str) -> Enqueue:
+    return Enqueue("t", [(keyed_id("t", key), NO_PARAMS)], keyed=True, key=key)
+
+
+@pytest.mark.parametrize("slots", [0, 4], ids=["waiting", "finished"])
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_call_that_a_failover_repeats_is_no_duplicate_of_itself(slots: int, is_merged: bool) -> None:
+    cluster = form_cluster("a", "b", "c", slots=slots, limits=Limits(accept_timeout_ms=60_000))
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    caller = next(peer for peer in cluster.peers.values() if peer is not owner and not backs_up_delayed_shard(peer))
+    calls = [custom("one"), custom("two"), custom("one")]
+    cluster.cut(owner.name, caller.name, both=False)  # The owner stores and replicates the jobs, but cannot answer.
+    refs = [caller.ask(call) for call in ([merge_calls(calls, [])] if is_merged else calls)]
+    cluster.run(200)
+    owner.running = False
+    cluster.until(lambda: all(ref in caller.replies for ref in refs), 60_000)
+    answers = [caller.replies[ref] for ref in refs]
+    if is_merged:
+        answers = answers_by_job([call.jobs[0][0] for call in calls], answers[0])
+    assert [answer.existed for answer in answers] == [False, False, True]
+    assert caller.ask_and_wait(custom("two")).existed
+    assert not cluster.repeated_jobs(call.jobs[0][0] for call in calls)
+
+
+def backs_up_delayed_shard(peer: Peer) -> bool:
+    return any(shard_id.name == "delayed" for shard_id, _ in peer.engine.status.replicas)
