@@ -1,8 +1,8 @@
 """The single event loop timer that triggers all of the engine's timeouts.
 
 Any message, call or job result can change the engine's next deadline, but computing that deadline costs as much as
-running a job. So after such an event the driver only calls `Alarm.check_soon`. The deadline is computed a little later,
-when the job has been sent to its worker, and at most once per `CHECK_INTERVAL_MS`.
+running a job. So after such an event the driver only calls `Alarm.check_soon`. The deadline is then computed in a later
+iteration of the event loop, and at most once per `CHECK_INTERVAL_MS`.
 """
 
 import asyncio
@@ -14,11 +14,6 @@ CHECK_INTERVAL_MS = 5
 """Time between two computations of the engine's next deadline while the node is busy.
 
 As a result, a timeout can fire up to this many milliseconds late.
-"""
-CHECK_DELAY_MS = 2
-"""Delay between the arrival of a job at an idle node and the next check for timeouts.
-
-The delay lets the node start the job first, so the check adds no latency to the job.
 """
 
 
@@ -47,7 +42,7 @@ class Alarm:
         Call this after any event that could have added an earlier timeout.
         """
         if self._at_ms is None or self._at_ms > now_ms + CHECK_INTERVAL_MS:
-            self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms + CHECK_DELAY_MS))
+            self._reschedule(max(self._checked_at_ms + CHECK_INTERVAL_MS, now_ms))
 
     def close(self) -> None:
         """Cancel the timer permanently."""
