@@ -110,7 +110,8 @@ ENQUEUES = {
     "loop": on_loop(),
     "other loop": on_other_loop,
     "custom id": on_loop(id="invoice-7"),
-    "shared payload": in_thread(100_000),
+    "large record": in_thread(100_000),
+    "shared payload": in_thread(300_000),
     "spooled entry": on_loop(30_000, id="invoice-7"),
     "payload file": in_thread(2_000_000),
 }

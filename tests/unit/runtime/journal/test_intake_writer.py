@@ -240,6 +240,14 @@ def test_large_arguments_are_only_in_their_own_files(callers):
         assert journal.damage == []
 
 
+@pytest.mark.parametrize(("size", "files_count"), [(100_000, 0), (300_000, 1)])
+def test_synced_record_contains_arguments_of_medium_size(callers, size, files_count):
+    callers.journal.intake.syncs = True
+    assert callers.accept(1, b"x" * size)
+    assert len([*(callers.folder / PAYLOADS_DIR).iterdir()]) == files_count
+    assert [put.jobs for put in read_intakes(callers.folder)[callers.shard_id]] == [[(1, b"x" * size)]]
+
+
 @pytest.mark.parametrize("has_rebooted", [False, True])
 @pytest.mark.parametrize("lost", [1, 2])
 def test_lost_payload_of_a_record_is_damage_unless_power_failed(callers, monkeypatch, has_rebooted, lost):
