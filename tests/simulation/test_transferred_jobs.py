@@ -8,9 +8,11 @@ import pytest
 
 from tests.support.scripts import Script
 from zhero.core.jobs import transferred
+from zhero.core.journal import writer
 from zhero.core.ports.disk import DiskPort
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.journal import StoredSegment, consistent_subset
 from zhero.core.schema.requests import AwaitResult, JobResult
 from zhero.core.schema.values import Status, TaskSpec
 from zhero.sim.environment.disk import SimDisk
@@ -148,3 +150,48 @@ def test_older_copy_explains_no_loss_while_the_delayed_shard_is_on_disk(is_engin
     nodes = [script.node(name) for name in "ab"]
     assert job in nodes[0].engine.status.shards.own.shard
     assert script.simulation.cluster_checker.copies.has_no_copy(job, nodes) is not is_engine_wrong
+
+
+def damage_snapshots(script: Script, name: str, *, unreadable: JobId | None = None) -> None:
+    """Damage a journal, and keep only what a node restores from its snapshots."""
+
+    def remove_parts(segment: StoredSegment) -> None:
+        readable = segment.contents.filtered(lambda job: job != unreadable, ())
+        segment.contents = consistent_subset(replace(readable, transferred=segment.contents.transferred))
+        segment.entries.clear()
+
+    script.disk(name).damage(NodeId(bytes([9]) * 16), remove_parts)
+    script.simulation.disk_history.record_loss(name, script.simulation.now_us)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["succeeded", "cancelled"])
+def test_damaged_snapshot_holds_no_job_that_an_older_copy_has_finished(is_cancelled: bool, monkeypatch) -> None:
+    monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)  # The transfer is in the snapshot.
+    script, [job] = transfer_after_a_takeover()
+    damage_snapshots(script, "b")
+    script.set_workers("a", 0 if is_cancelled else 1)
+    script.form_cluster("a")
+    if is_cancelled:
+        script.cancel("a", job)
+    else:
+        script.wait_until(lambda: script.has_succeeded(job))
+
+    script.start("b")
+    script.wait(seconds=20)
+    [owner] = script.owners()
+    script.expect(job not in script.delayed_queue(owner).shard, "P9: a finished job has returned", job)
+    script.finish()
+
+
+def test_older_copy_runs_a_transferred_job_that_a_damaged_snapshot_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)
+    script, [unreadable, readable] = transfer_after_a_takeover(2)
+    damage_snapshots(script, "b", unreadable=unreadable)
+    script.form_cluster("b")
+    script.wait_until(lambda: script.owners() and readable in script.delayed_queue("b").shard)
+
+    script.set_workers("b", 1)
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(script.has_succeeded(unreadable), "P1: an accepted job never ran", unreadable)
+    script.expect(not script.runs_of(readable), "P9: a held job started from an older copy", readable)
