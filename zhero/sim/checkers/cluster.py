@@ -134,7 +134,7 @@ class ClusterChecker:
         self.queue_checker = QueueChecker(definitions, failover_us, coverage)
         self.expiry_checker = ExpiryChecker(specs, fault_history, scenario, coverage)
         self.failure_handler_checker = FailureHandlerChecker(specs, histories, coverage)
-        self.message_checker = MessageChecker(histories, staleness, limit_checker, coverage)
+        self.message_checker = MessageChecker(histories, staleness, fault_history.disk_history, limit_checker, coverage)
         self.child_checker = ChildChecker(histories, staleness, self.loss_checker, coverage)
         self.cleanup_checker = CleanupChecker(histories, self.checkpoint_checker, self.loss_checker, coverage)
         self._coverage = coverage
@@ -277,6 +277,7 @@ class ClusterChecker:
     def on_written(self, node: SimNode, persists: list[Persist]) -> None:
         """Record a completed write to a node's journal."""
         self.histories.on_written(node, persists, self._now_us())
+        self.message_checker.on_written(node, persists, self._now_us())
 
     def on_blackout(self, live_nodes: list[SimNode]) -> bool:
         """Record that all processes are about to be killed at once. Return True if no other fault is active."""

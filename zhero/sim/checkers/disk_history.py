@@ -12,6 +12,7 @@ A *blackout* kills all processes at the same time. A blackout is *clean* if no o
 data, and all jobs were fully replicated. After a clean blackout, the cluster must continue as if nothing had happened.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ..processes.node import SimNode
@@ -65,6 +66,18 @@ class DiskHistory:
         written_us = max(since_us, history.journaled_us) if history.is_accepted_locally else since_us
         moved = history.moved_count > 0 or has_total_loss
         return {loss.address for loss in later_losses if not loss.since_us or moved or written_us >= loss.since_us}
+
+    def find_loss_of_write(self, address: str, written_us: int) -> DiskLoss | None:
+        """Return the loss that has removed what a disk wrote at `written_us`, if any."""
+        losses = (loss for loss in self.losses if loss.address == address)
+        return next((loss for loss in losses if loss.since_us <= written_us <= loss.at_us), None)
+
+    def may_have_lost_all(self, written_us: Mapping[str, int]) -> bool:
+        """Return whether each address has lost its write, through faults that the durability level does not cover."""
+        losses = [self.find_loss_of_write(address, at_us) for address, at_us in written_us.items()]
+        machines = {loss.machine for loss in losses if loss is not None}
+        # At the level "auto", a confirmed write must survive the power cuts of one host.
+        return all(losses) and (len(machines) > 1 or 0 in machines)
 
     def lost_since(self, at_us: int) -> bool:
         """Return whether any disk has lost data since `at_us`."""

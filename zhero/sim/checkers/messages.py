@@ -16,10 +16,11 @@ from dataclasses import dataclass, field
 from ...codec.step_record import CallId, read_entries
 from ...core.limits import Limits
 from ...core.schema.continuations import fresh_start_in
-from ...core.schema.effects import Emit
-from ...core.schema.entries import CheckpointSaved, Delivered, Entry, Put
+from ...core.schema.effects import Emit, Persist
+from ...core.schema.entries import CheckpointSaved, Delivered, Entry, Imported, Put
 from ...core.schema.events import MessagesUnread
 from ...core.schema.ids import JobId
+from ...core.schema.journal import AppendToSegment, CompactSegment, JournalOp
 from ...core.schema.mail import MESSAGE_KINDS, Letter, LetterKind
 from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import Accepted, ActionResult, Answer, Call, SaveCheckpoint, SendMail
@@ -29,6 +30,7 @@ from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .children import stored_records
+from .disk_history import DiskHistory
 from .job_history import JobHistories
 from .staleness import Staleness
 
@@ -38,6 +40,17 @@ def letters_in(entry: Entry) -> Iterable[Letter]:
     if isinstance(entry, Delivered):
         return entry.letters
     return entry.mailbox if isinstance(entry, Put) else ()
+
+
+def _stored_letters(op: JournalOp) -> Iterator[Letter]:
+    """Yield the letters that a journal operation writes."""
+    entries = op.entries if isinstance(op, AppendToSegment) else []
+    chunks = [chunk.contents for chunk in op.chunks] if isinstance(op, CompactSegment) else []
+    for entry in entries:
+        yield from letters_in(entry)
+    for chunk in (*chunks, *[entry.chunk for entry in entries if isinstance(entry, Imported)]):
+        for record in (*chunk.records, *chunk.dead):
+            yield from record.mailbox
 
 
 @dataclass(slots=True)
@@ -50,6 +63,7 @@ class _Message:
         is_taken: Whether a primary has logged a step with the message.
         is_settled: Whether a job has received the message, or a failed job keeps it.
         takers: The jobs and calls whose steps with this message were confirmed, each with the time.
+        written_us: When the journal at each address has written the message.
     """
 
     job: JobId
@@ -60,14 +74,23 @@ class _Message:
     is_taken: bool = False
     is_settled: bool = False
     takers: dict[tuple[JobId, CallId], int] = field(default_factory=dict[tuple[JobId, CallId], int])
+    written_us: dict[str, int] = field(default_factory=dict[str, int])
 
 
 class MessageChecker:
     """A checker that follows each message from its sender to its receiver."""
 
-    def __init__(self, histories: JobHistories, staleness: Staleness, limits: Limits, coverage: Counter[str]) -> None:
+    def __init__(
+        self,
+        histories: JobHistories,
+        staleness: Staleness,
+        disk_history: DiskHistory,
+        limits: Limits,
+        coverage: Counter[str],
+    ) -> None:
         self._histories = histories
         self._staleness = staleness
+        self._disk_history = disk_history
         self._limits = limits
         self._coverage = coverage
         self._messages: dict[bytes, _Message] = {}  # by value
@@ -101,6 +124,16 @@ class MessageChecker:
             if isinstance(effect, Emit) and isinstance(event := effect.event, MessagesUnread):
                 start = self._histories.starts.get(event.key)
                 self._logged[event.job if start is None else start.jobs[0][0]] += event.count - event.kept
+
+    def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
+        """Record the messages that a node has written to its journal."""
+        if not self._messages:
+            return
+        for letter in (letter for persist in persists for op in persist.ops for letter in _stored_letters(op)):
+            if (message := self._messages.get(letter.value)) is not None:
+                first_us = message.written_us.get(node.address)
+                if first_us is None or self._disk_history.find_loss_of_write(node.address, first_us):
+                    message.written_us[node.address] = at_us
 
     def is_new(self, letter: Letter) -> bool:
         """Return whether a letter is a message that no primary has logged in an earlier step."""
@@ -161,14 +194,18 @@ class MessageChecker:
         """
         stored = {letter.value for _, record in stored_records(live_nodes) for letter in record.mailbox}
         logged = self._logged.copy()
-        # An event does not name its messages. A fault that explains a later loss also explains an earlier one.
+        # An event does not name its messages. For `find_loss`, what explains a later loss also explains an earlier one.
         for message in sorted(self._messages.values(), key=lambda item: -item.accepted_us):
             if not message.accepted_us or message.is_settled or message.letter.value in stored:
                 continue
             is_given_up = self._is_given_up(message.job)
             if is_given_up and message.is_taken:
                 continue
-            if logged[message.job] and (is_given_up or message.letter.kind is LetterKind.PLAIN):
+            # This loss does not explain an earlier one, so the message must not use up the count of an event.
+            if self._is_lost_on_disks(message):
+                exemption = "every disk that had the message lost that write"
+                count_exemption(self._coverage, "P1: an accepted message was lost", exemption)
+            elif logged[message.job] and (is_given_up or message.letter.kind is LetterKind.PLAIN):
                 logged[message.job] -= 1
                 self._coverage["unread message logged"] += 1
             elif exemption := self._staleness.find_loss(message.accepted_us, self._limits.backups, now_us):
@@ -176,6 +213,11 @@ class MessageChecker:
             else:
                 problem = "P1: an accepted message was neither received nor reported"
                 raise InvariantViolation(problem, message.letter.id, message.job)
+
+    def _is_lost_on_disks(self, message: _Message) -> bool:
+        """Return whether the primary, its backups and every other disk with a message have lost that write."""
+        written_us = message.written_us
+        return len(written_us) > self._limits.backups and self._disk_history.may_have_lost_all(written_us)
 
     def _is_given_up(self, first: JobId) -> bool:
         """Return whether a caller has tried to cancel or discard a job, or a later one with its custom id."""
