@@ -13,7 +13,7 @@ Until the review has ended, each job is also examined when it is taken, so a new
 
 from collections.abc import Callable, Collection, Container, Iterator
 from itertools import chain
-from typing import Protocol
+from typing import Any, Protocol
 
 from ..rules.policies import Policies, limits_of, work_of
 from ..schema.ids import JobId
@@ -48,7 +48,7 @@ class _Unheld:
     def __init__(self, runnable: Container[WorkKey], held: Container[WorkKey]) -> None:
         self._runnable, self._held = runnable, held
 
-    def __contains__(self, work: object) -> bool:
+    def __contains__(self, work: Any) -> bool:
         return work in self._runnable and work not in self._held
 
 
