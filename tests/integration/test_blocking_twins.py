@@ -207,6 +207,7 @@ async def use_finished_jobs(call: Caller, node: zhero.Node) -> None:
     await call(node.history, schedule="tick")
     await call(node.history, **NOBODY)
     await call.pages(node.search, "double")
+    await call(node.search, "double", double, queue="default", **NOBODY)
     await call(node.timeline, double, since=HOUR, until=timedelta(0), step="minute")
     await call(node.last_runs)
     for options in (*JOB_OPTIONS, {"run_in": HOUR, "id": "again"}):
@@ -246,6 +247,7 @@ async def use_waiting_jobs(call: Caller, node: zhero.Node) -> None:
         await call(node.enqueue_many, double, [{"number": 20 + number}], **options | renamed)
     # The counts come before the cancellations, because they can include cancelled jobs for a while.
     await call(node.queue_length, "default")
+    await call(node.queue_length, "default", double, **NOBODY)
     await call(node.stats)
     await call(node.status)
     await call(node.reschedule, job.id, run_in=HOUR, priority=5)
