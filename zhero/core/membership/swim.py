@@ -408,7 +408,7 @@ class Swim:
 
     def replace_member(self, member: Member, replacement: Incarnation, now_ms: int) -> None:
         """Declare a member dead because another incarnation has taken its node id or its address."""
-        is_same_process = (replacement.node, replacement.boot) == (member.incarnation.node, member.incarnation.boot)
+        is_same_process = replacement.is_same_process(member.incarnation)
         # If the process has only rejoined, it never stopped, and may have run jobs while it was unreachable.
         self.declare_dead(member, DeathCause.REPLACED, now_ms, is_confirmed=False if is_same_process else None)
 
