@@ -3,6 +3,7 @@
     emit.py      `emit`
     part.py      `Part`
     reader.py    following one job through its runs, its record and its result
+    blocking.py  reading in a thread that has no event loop
     polling.py   the long polls that the readers of a process share
     snapshot.py  the output that a job has at the moment
     texts.py     a part as JSON or text

@@ -5,23 +5,21 @@ and so decides whether the reader continues or is reset.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import aclosing, closing
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import NamedTuple
 
-from ..channel import Channel, error_for, require_no_event_loop
+from ..channel import Channel, error_for
 from ..codec.output import Batch, Cursor, Output, parse_cursor, unpack_stored
 from ..codec.output_polls import News, Want
 from ..codec.recorded_output import recorded_output
 from ..codec.values import decode
-from ..concurrency.greenlets import has_gevent_threads
-from ..concurrency.iteration import iterate
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import JobId
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import AwaitResult, FindJob, JobResult, Refused
 from ..core.schema.values import JobInfo, JobState, Status
-from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, NotRunning, OutputTruncated, ParamsInvalid
+from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, OutputTruncated, ParamsInvalid
 from ..queries.jobs import check_job_id, look_up, with_job_id
 from ..queries.outboxed_jobs import await_relay
 from ..views.outboxes import RELAY_WAIT_S
@@ -89,19 +87,6 @@ async def each_part(batches: Batches) -> AsyncGenerator[Part]:
         async for parts in batches:
             for part in parts:
                 yield part
-
-
-def each_part_sync(channel: Channel, batches: Batches) -> Generator[Part]:
-    require_no_event_loop("stream_sync()", "use `async for part in ....stream()` here")
-    if has_gevent_threads():  # The event loop of `iterate` would appear to run in every greenlet.
-        raise NotRunning("stream_sync() does not work under gevent: read the stream in a process without gevent")
-
-    def read() -> Generator[Part]:
-        with closing(iterate(batches, channel.waiting_sync)) as lists:
-            for parts in lists:
-                yield from parts
-
-    return read()
 
 
 class _Reader:

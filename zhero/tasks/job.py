@@ -253,7 +253,7 @@ class Job(Generic[R_co]):
 
     def stream_sync(self, *, after: str = "") -> Generator[Part]:
         """Yield the parts of `stream`, and block between them. Use this in a thread with no event loop."""
-        from ..streams.reader import each_part_sync
+        from ..streams.blocking import each_part_sync
 
         return each_part_sync(self._channel, self._batches(after))
 
