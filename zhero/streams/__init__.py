@@ -5,6 +5,7 @@
     reader.py    following one job through its runs, its record and its result
     blocking.py  reading in a thread that has no event loop
     polling.py   the long polls that the readers of a process share
+    states.py    following the state and the progress of one job
     snapshot.py  the output that a job has at the moment
     texts.py     a part as JSON or text
     events.py    a stream as server-sent events

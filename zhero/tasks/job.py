@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import time
 from collections.abc import AsyncGenerator, Callable, Generator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
@@ -14,7 +14,6 @@ from ..codec.values import decode
 from ..concurrency.greenlets import has_gevent_threads
 from ..concurrency.iteration import iterate
 from ..core.schema.ids import JobId, display_id, format_job_id
-from ..core.schema.members import Incarnation
 from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refusal, Refused, WakeJob
 from ..core.schema.values import RESULT_EVICTED, Outcome, Status
 from ..diagnostics.logger import LOG
@@ -34,9 +33,6 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 ResultLoader = Callable[[Any], Any]
-
-FOLLOW_POLL_S = 0.3
-"""The interval at which `Job.follow` polls the job."""
 
 
 class Job(Generic[R_co]):
@@ -180,11 +176,11 @@ class Job(Generic[R_co]):
         await self._wait_submitted()
         return await view_of(self._channel, self._id, JobView(self.id, self.task))
 
-    async def _queued_view(self, names: dict[Incarnation, str] | None = None) -> JobView:
+    async def _queued_view(self) -> JobView:
         from ..queries.jobs import queued_view
 
         await self._wait_submitted()
-        return await queued_view(self._channel, self._id, names)
+        return await queued_view(self._channel, self._id)
 
     async def follow(self) -> AsyncGenerator[JobView]:
         """Yield a snapshot of the job now and after each change. The last snapshot shows how the job finished.
@@ -203,20 +199,15 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
+        from ..streams.states import each_view
+
         ended = asyncio.ensure_future(self._wait_finished(None))
         previous: JobView | None = None
-        names: dict[Incarnation, str] = {}
         try:
-            while not ended.done():
-                current: JobView | None = previous
-                try:
-                    current = await self._queued_view(names)
-                except JobNotFound, NotReached:
-                    pass  # the job is just finishing, or is moving to another node
-                if current != previous and current is not None and current.state != "dead" and not ended.done():
-                    yield current
-                previous = current
-                await asyncio.wait([ended], timeout=FOLLOW_POLL_S)
+            await self._wait_submitted()
+            async with aclosing(each_view(self._channel, self._id, ended)) as views:
+                async for previous in views:
+                    yield previous
             yield await self._final_view(previous, ended.result().outcome)
         finally:
             ended.cancel()
