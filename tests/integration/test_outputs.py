@@ -210,7 +210,7 @@ async def test_error_text_cannot_forge_log_lines(caplog: pytest.LogCaptureFixtur
         assert all(line.isprintable() and line.startswith("  ") for line in traceback)
 
 
-@pytest.mark.parametrize("text", ["123", "null", "é\x9b\x7f\u202e\U000e0001"])
+@pytest.mark.parametrize("text", ["123", "null", "é\x9b\x7f\u202e\u2066"])
 async def test_enqueue_command_escapes_unprintable_characters_in_the_job_result(
     text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

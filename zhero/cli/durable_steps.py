@@ -10,6 +10,7 @@ from ..steps.messages import send_text
 from ..views.durable_steps import DurableStepView
 from ..views.job_notes import describe_delivery
 from ..views.local_times import format_time
+from .job_text import unescape_repr
 from .output import Untruncated, format_table, print_notice, report_if_failed
 
 FIRST_SHOWN_COUNT, LAST_SHOWN_COUNT = 10, 30
@@ -38,6 +39,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
         next_number = step.number + 1
         until = None if step.until is None else f"until {format_time(step.until)}"
         error = ": ".join(filter(None, (step.error, step.error_message)))
+        value = step.value and unescape_repr(step.value)
         yield (
             step.number,
             "queued message" if step.is_queued else step.kind,
@@ -46,7 +48,7 @@ def _rows(steps: Sequence[DurableStepView]) -> Iterator[Sequence[object]]:
             step.tries or None,
             None if step.duration_ms is None else format_duration(step.duration_ms),
             f"{step.size_bytes:,} B" if step.size_bytes else None,
-            Untruncated(" ".join(filter(None, (error, until, step.value, step.child_id and f"job {step.child_id}"))))
+            Untruncated(" ".join(filter(None, (error, until, value, step.child_id and f"job {step.child_id}"))))
             or None,
         )
 

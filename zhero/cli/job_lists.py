@@ -20,7 +20,7 @@ from ..views.local_times import format_time
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .filters import filter_of
-from .job_text import format_params, format_progress, format_reason, format_tags, return_value
+from .job_text import format_params, format_progress, format_reason, format_tags, return_value, unescape_repr
 from .output import Untruncated, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
@@ -200,7 +200,7 @@ def _duration(job: JobView) -> str | None:
 
 def _details(job: JobView) -> str | None:
     if job.stage == "succeeded":
-        return safe_repr(return_value(job.result)) if job.has_result else None
+        return unescape_repr(safe_repr(return_value(job.result))) if job.has_result else None
     return job.error or format_reason(job.reason)
 
 

@@ -14,29 +14,37 @@ from .output import print_notice
 
 async def follow_output(client: Client, job_id: str, *, as_json: bool) -> None:
     """Print a job's output as it arrives, and raise the error with which its stream ends."""
-    is_line_open = False
+    printer = _TextPrinter()
     try:
         async with aclosing(batches_of(channel_of(client), job_id, "")) as batches:
             async for parts in batches:
                 for part in parts:
-                    is_line_open = _print_json(part) if as_json else _print_text(part, is_line_open)
+                    (_print_json if as_json else printer.print_part)(part)
                 sys.stdout.flush()
     finally:
-        if is_line_open:
-            print(flush=True)
+        printer.end_line()
 
 
-def _print_json(part: Part) -> bool:
+def _print_json(part: Part) -> None:
     print(to_json({"cursor": part.cursor, "value": part.value, "reset": part.reset}))
-    return False
 
 
-def _print_text(part: Part, is_line_open: bool) -> bool:
-    """Print a part, and return whether the last line of the output lacks its line break."""
-    if part.reset:
-        print(end="\n" * is_line_open, flush=True)
-        print_notice("the output so far was withdrawn, and starts again")
-        return False
-    text = to_text(part.value)
-    print("\n".join(map(printable, text.split("\n"))), end="")
-    return not text.endswith("\n") if text else is_line_open
+class _TextPrinter:
+    """Prints parts as one text, in which CRLF is a line break even if it is split between two parts."""
+
+    def __init__(self) -> None:
+        self._is_line_open = False
+        self._held = ""  # a carriage return at the end of the last part
+
+    def print_part(self, part: Part) -> None:
+        if part.reset:
+            self.end_line()
+            print_notice("the output so far was withdrawn, and starts again")
+        elif text := (self._held + to_text(part.value)).replace("\r\n", "\n"):
+            self._held, self._is_line_open = "\r" if text.endswith("\r") else "", not text.endswith("\n")
+            print("\n".join(map(printable, text.removesuffix("\r").split("\n"))), end="")
+
+    def end_line(self) -> None:
+        if self._is_line_open:
+            print(printable(self._held), flush=True)
+        self._held, self._is_line_open = "", False

@@ -1,9 +1,11 @@
 """The text forms of a job's task, state, arguments and reason for waiting, which several commands print."""
 
+import re
 import shlex
 from typing import cast
 
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
+from ..diagnostics.logger import printable
 from ..views.local_times import format_time
 from ..views.models import JobView
 from ..views.reasons import OBSTACLE_PREFIX, WaitReason
@@ -11,6 +13,9 @@ from ..views.redaction import safe_repr
 
 VALUE_MAX_LENGTH = 2_000
 """The number of characters of an argument or result that the text output shows."""
+
+_LITERAL = re.compile(r"""(b?)(['"])(?:\\.|(?!\2).)*+\2?""")
+_ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U00(?:0[0-9a-f]|10)[0-9a-f]{4}|.)")
 
 
 def format_params(job: JobView) -> str:
@@ -31,7 +36,19 @@ def format_value(value: object) -> str:
     """Format an argument or a result. A long value is shortened."""
     if isinstance(value, bytes) and len(value) > VALUE_MAX_LENGTH:  # The whole `repr` can be four times as large.
         return _cut(repr(value[:VALUE_MAX_LENGTH]), f"{len(value):,} bytes")
-    return shorten(safe_repr(value))
+    return shorten(unescape_repr(safe_repr(value)))
+
+
+def unescape_repr(text: str) -> str:
+    """Restore the characters that `repr` has escaped in strings although they are harmless, such as joiners."""
+
+    def restore(escape: re.Match[str]) -> str:
+        is_code = len(escape[0]) > 2 or escape[0] == r"\t"
+        return printable(escape[0].encode().decode("unicode_escape")) if is_code else escape[0]
+
+    if "\\" not in text:
+        return text
+    return _LITERAL.sub(lambda literal: literal[0] if literal[1] else _ESCAPE.sub(restore, literal[0]), text)
 
 
 def shorten(text: str) -> str:

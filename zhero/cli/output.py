@@ -8,12 +8,12 @@ job cannot control the operator's terminal.
 import codecs
 import importlib.util
 import json
-import re
 import sys
+import unicodedata
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from ..diagnostics.logger import printable
+from ..diagnostics.logger import printable, printable_json
 from ..views.local_times import format_time
 from ..views.models import to_json_value
 from ..views.redaction import redact_keys
@@ -23,8 +23,6 @@ CELL_MAX_LENGTH = 60
 
 ID_HEADERS = ("ID", "EXAMPLE")
 """The headers of the columns that contain job ids. Ids often differ only at the end, so they are never cut off."""
-
-_NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
 class Untruncated(str):
@@ -42,13 +40,8 @@ def show_json(value: object, indent: int | None = 2) -> None:
     """Print a value as one JSON document, on a single line if `indent` is None."""
     # JSON is UTF-8. Its own escapes are right in any other encoding too, such as the code page of a pipe on Windows.
     is_utf8 = codecs.lookup(sys.stdout.encoding or "utf-8").name == "utf-8"
-    text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=not is_utf8)
-    # JSON escapes only C0 controls. Terminals also act on C1 controls and bidirectional overrides.
-    print(_NOT_ASCII.sub(_escape_unprintable, text), flush=indent is None)
-
-
-def _escape_unprintable(match: re.Match[str]) -> str:
-    return match[0] if match[0].isprintable() else json.dumps(match[0])[1:-1]
+    plain = to_json_value(value)
+    print(printable_json(plain, indent) if is_utf8 else json.dumps(plain, indent=indent), flush=indent is None)
 
 
 def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -62,8 +55,17 @@ def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None
 
 def format_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
     cells = [headers, *(_format_row(headers, row) for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
+    widths = [max(map(_width, column)) for column in zip(*cells, strict=True)]
+    padded = ([cell + " " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True)] for row in cells)
+    return ["  ".join(row).rstrip() for row in padded]
+
+
+def _width(text: str) -> int:
+    """Return the number of columns that a text fills in a terminal."""
+    if text.isascii():
+        return len(text)
+    visible = (character for character in text if unicodedata.category(character) not in ("Mn", "Me", "Cf"))
+    return sum(2 if unicodedata.east_asian_width(character) in ("W", "F") else 1 for character in visible)
 
 
 def _show_rich_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
@@ -145,6 +147,6 @@ def _format_cell(value: object) -> str:
         return "-"
     if isinstance(value, datetime):
         return format_time(value)
-    text = printable(str(value))
+    text = printable(str(value)).expandtabs(4)  # A tab would move the columns that follow.
     is_whole = len(text) <= CELL_MAX_LENGTH or isinstance(value, Untruncated)
     return text if is_whole else text[: CELL_MAX_LENGTH - 3] + "..."

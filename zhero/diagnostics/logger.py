@@ -5,14 +5,28 @@ registered with `logging`. The reason is that `logging.config.dictConfig`, by de
 that the configuration does not mention. A registered logger would then stop reporting job failures.
 """
 
+import json
 import logging
+import re
+
+_CONTROL = re.compile(
+    r"[\x00-\x08\x0a-\x1f\x7f-\x9f"  # the control characters, except the tab
+    r"\u2028\u2029"  # other line breaks
+    r"\u202a-\u202e\u2066-\u2069"  # bidirectional controls, which reorder the text that follows
+    r"\ud800-\udfff]"  # surrogates, which cannot be encoded
+)
 
 
 def printable(text: str) -> str:
-    """Return the text as one line in which line breaks and all other control characters are escaped."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else c.encode("unicode_escape", "surrogatepass").decode() for c in text)
+    """Return the text as one line in which only the characters that would control a terminal are escaped."""
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def printable_json(value: object, indent: int | None = None) -> str:
+    """Return a value as JSON in which the characters that would control a terminal are escaped, and letters are not."""
+    # `json` escapes only the C0 controls, so a line break that remains is part of the indentation.
+    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    return _CONTROL.sub(lambda match: match[0] if match[0] == "\n" else json.dumps(match[0])[1:-1], text)
 
 
 def indented(text: str) -> str:
