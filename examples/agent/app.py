@@ -2,15 +2,18 @@
 
 Run these commands in `examples/agent`, and open http://localhost:8000:
 
-    pip install pydantic-ai-slim fastapi uvicorn
+    pip install "pydantic-ai-slim[openai]" fastapi uvicorn
     uvicorn app:app
 
-Ask for a refund of order 7. While the agent writes or waits for your approval, reload the page, restart the server or
-kill it with `kill -9`. The conversation continues, and no finished call of the model is repeated.
+Ask for a refund of orders 7 and 8. While the agent writes or waits for your approval, reload the page, restart the
+server or kill it with `kill -9`. The conversation continues, and no finished call of the model is repeated.
 
-The model is a local stand-in, so no key is needed. For a real one, pass its name, as in `DurableModel("openai:gpt-5")`.
+The model is a local stand-in, so no key is needed. For a real one, set `OPENAI_API_KEY` and pass its name, as in
+`DurableModel("openai:gpt-6.2-sol")`.
 """
 
+from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
@@ -26,6 +29,7 @@ from pydantic_ai import (
     RunContext,
     TextPart,
     TextPartDelta,
+    ToolReturnPart,
 )
 from pydantic_ai.models import ModelRequestParameters
 from pydantic_ai.models.wrapper import WrapperModel
@@ -35,8 +39,20 @@ import zhero
 from zhero.fastapi import lifespan, router
 
 QUESTIONS_PER_GENERATION = 20
+TRANSCRIPT_MAX_BYTES = 256 * 1024
+"""The size above which the oldest entries are dropped. To keep more, store the transcript in a database."""
 
-questions = zhero.Message("question", str, queued=True)
+Entry = dict[str, str]
+"""A piece of the transcript. On the page, it replaces an earlier entry with the same `key`."""
+
+
+@dataclass
+class Question:
+    text: str
+    key: str
+
+
+questions = zhero.Message("question", Question, queued=True)
 approvals = zhero.Message("approval", bool)
 
 
@@ -56,7 +72,7 @@ class DurableModel(WrapperModel):
                     case (
                         PartStartEvent(part=TextPart(content=text))
                         | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
-                    ):
+                    ) if text:
                         zhero.emit({"kind": "answer", "text": text})
                     case _:
                         pass
@@ -81,26 +97,42 @@ async def pay_back(order: int, amount: int) -> None:
 @agent.tool
 async def refund(context: RunContext, order: int, amount: int) -> str:
     """Pay an order back, if a manager approves."""
-    zhero.emit({"kind": "approval", "text": f"Refund {amount} for order {order}?", "key": context.tool_call_id})
-    is_approved = await approvals.receive(key=context.tool_call_id or "")  # The job uses no worker while it waits.
+    key, subject = context.tool_call_id or "", f"Refund {amount} for order {order}"
+    zhero.emit({"kind": "approval", "text": f"{subject}?", "key": key})
+    is_approved = await approvals.receive(key=key)  # The job uses no worker while it waits.
     if is_approved:
         await pay_back(order, amount)
-    decision = "approved" if is_approved else "declined"
-    zhero.emit({"kind": "decision", "text": decision})
+    decision = f"{subject}: {'approved' if is_approved else 'declined'}"
+    zhero.emit({"kind": "decision", "text": decision, "key": key})
     return decision
 
 
+def entries_of(messages: list[ModelMessage]) -> Iterator[Entry]:
+    """Yield what the page shows of the agent's messages."""
+    for part in (part for message in messages for part in message.parts):
+        if isinstance(part, TextPart) and part.content:
+            yield {"kind": "answer", "text": part.content}
+        elif isinstance(part, ToolReturnPart) and part.tool_name == "refund":
+            yield {"kind": "decision", "text": str(part.content), "key": part.tool_call_id}
+
+
 @zhero.task(retries=3, result_ttl=timedelta(hours=1))
-async def conversation(history: list[ModelMessage] | None = None) -> None:
+async def conversation(history: list[ModelMessage] | None = None, earlier: list[Entry] | None = None) -> None:
+    transcript = [*(earlier or ())]
+    for entry in transcript:  # `Continue` has withdrawn the output.
+        zhero.emit(entry)
     latest: list[ModelMessage] = []
     for _ in range(QUESTIONS_PER_GENERATION):
         question = await questions.receive()
-        zhero.emit({"kind": "question", "text": question})
-        if question == "bye":
+        zhero.emit(entry := {"kind": "question", "text": question.text, "key": question.key})
+        if question.text == "bye":
             return
-        result = await agent.run(question, message_history=history)
+        result = await agent.run(question.text, message_history=history)
         history, latest = result.all_messages(), result.new_messages()
-    raise zhero.Continue(history=latest)  # A real application would keep a summary too.
+        transcript += [entry, *entries_of(latest)]
+    while len(str(transcript).encode()) > TRANSCRIPT_MAX_BYTES:
+        del transcript[0]
+    raise zhero.Continue(history=latest, earlier=transcript)  # A real application would give the model a summary too.
 
 
 app = FastAPI(lifespan=lifespan(tasks=[conversation]))
@@ -125,7 +157,7 @@ async def start_conversation() -> str:
 
 @app.post("/conversations/{job_id}/questions", status_code=202)
 async def ask(job_id: str, text: str, key: str) -> None:
-    await questions.send(job_id, text, key=key)  # With its key, the page can safely repeat the request.
+    await questions.send(job_id, Question(text, key), key=key)  # With its key, the page can safely repeat the request.
 
 
 @app.post("/conversations/{job_id}/approvals", status_code=202)

@@ -1,6 +1,11 @@
-"""A scripted stand-in for a language model. Like a real one, it writes slowly and words each answer differently."""
+"""A scripted stand-in for a language model.
+
+Like a real API, it writes slowly, words each answer differently, calls several tools in one response, sends their
+arguments in pieces, sometimes calls them without any text, and now and then loses its connection.
+"""
 
 import asyncio
+import itertools
 import json
 import random
 import re
@@ -10,39 +15,45 @@ from pydantic_ai import ModelMessage, ToolReturnPart, UserPromptPart
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
 WORD_S = 0.1
+REQUESTS_PER_FAILURE = 12
 OPENINGS = ("Certainly.", "Of course.", "Gladly.", "Right away.")
 
+request_numbers = itertools.count(1)
 
-def next_turn(messages: list[ModelMessage]) -> tuple[str, DeltaToolCall | None]:
-    """Return the text that follows the last message, and the tool to call after it."""
+
+def next_turn(messages: list[ModelMessage]) -> tuple[str, str, list[dict[str, object]]]:
+    """Return the text that follows the last message, the tool to call after it, and the arguments of each call."""
     parts = [part for message in messages for part in message.parts]
     question = [str(part.content) for part in parts if isinstance(part, UserPromptPart)][-1]
-    if (number := re.search(r"\d+", question)) is None:
-        return "I can refund an order if you give me its number. Write bye to end this conversation.", None
-    order, last = int(number[0]), parts[-1]
-    if not isinstance(last, ToolReturnPart):
-        text = (
-            f"I am sorry that order {order} was not what you had hoped for. Let me look up what you have paid for it."
-        )
-        return text, DeltaToolCall("look_up_price", json.dumps({"order": order}))
-    if last.tool_name == "look_up_price":
-        text = f"You have paid {last.content}. A manager must approve each refund, so I am asking one now. Please wait."
-        return text, DeltaToolCall("refund", json.dumps({"order": order, "amount": last.content}))
-    return (
-        f"The manager has {last.content} the refund of order {order}. Is there anything else that I can do for you?",
-        None,
-    )
+    orders = [*dict.fromkeys(map(int, re.findall(r"\d{1,9}", question)))]
+    results = [part for part in messages[-1].parts if isinstance(part, ToolReturnPart)]
+    if not orders:
+        return "I can refund orders if you give me their numbers. Write bye to end this conversation.", "", []
+    if not results:
+        text = f"I am sorry that order {orders[0]} was not what you had hoped for. Let me look up what you have paid."
+        return text if len(orders) == 1 else "", "look_up_price", [{"order": order} for order in orders]
+    if results[0].tool_name == "look_up_price":
+        prices = " and ".join(str(result.content) for result in results)
+        text = f"You have paid {prices}. A manager must approve each refund, so I am asking one now. Please wait."
+        return text, "refund", [{"order": o, "amount": r.content} for o, r in zip(orders, results, strict=True)]
+    return "The manager has decided, as you can see above. Is there anything else that I can do for you?", "", []
 
 
 async def write(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[str | DeltaToolCalls]:
-    text, call = next_turn(messages)
-    answer = f"{random.choice(OPENINGS)} {text}"
-    for word in answer.split():
+    text, tool, calls = next_turn(messages)
+    answer = text and f"{random.choice(OPENINGS)} {text}"
+    fails = next(request_numbers) % REQUESTS_PER_FAILURE == 0
+    yield ""
+    for word in answer.split()[: 3 if fails else None]:
         yield f"{word} "
         await asyncio.sleep(WORD_S)
+    if fails:
+        raise ConnectionError("the model's API has closed the connection")
     print(f"the model has answered: {answer}", flush=True)
-    if call is not None:
-        yield {0: call}
+    for index, arguments in enumerate(calls):
+        yield {index: DeltaToolCall(tool)}
+        for piece in itertools.batched(json.dumps(arguments), 5, strict=False):
+            yield {index: DeltaToolCall(json_args="".join(piece))}
 
 
 model = FunctionModel(stream_function=write)

@@ -70,7 +70,7 @@ async def test_page_ends_with_the_text_of_one_clean_run(browser: Browser, tmp_pa
         await server.restart("kill")  # The model is in the middle of its second answer.
         await shows("Refund 42 for order 7?")
         await page.get_by_role("button", name="Approve").click()
-        await shows("The manager has approved")
+        await shows("The manager has decided")
         await server.restart("terminate")  # The deploy lets the third answer finish.
         await say("Thanks")
         await say("bye")
@@ -81,7 +81,50 @@ async def test_page_ends_with_the_text_of_one_clean_run(browser: Browser, tmp_pa
 
     log = server.log.read_text()
     first, second, third, fourth = re.findall(f"{ANSWERED}(.*)", log)
-    refund = ["Refund 42 for order 7?", "approved"]
+    refund = ["Refund 42 for order 7: approved"]
     assert shown == ["Please refund order 7", f"{first} {second}", *refund, third, "Thanks", fourth, "bye"]
     assert log.count("paid back 42") == 1
     assert "Traceback" not in log, log
+
+
+@pytest.mark.release
+async def test_page_handles_parallel_approvals_and_a_long_conversation(browser: Browser, tmp_path: Path) -> None:
+    page, errors = await browser.new_page(), []
+    page.on("pageerror", lambda error: errors.append(error))
+    questions, entries = page.locator(".question"), page.locator("main p")
+
+    async def say(text):
+        await page.get_by_label("Message").fill(text)
+        await page.get_by_role("button", name="Send").click()
+
+    with Server(tmp_path / "app") as server:
+        with (server.folder / "stand_in.py").open("a") as stand_in:
+            stand_in.write("WORD_S = 0\n")
+        await server.start()
+        await page.goto(f"http://127.0.0.1:{server.port}/#unknown")
+        await expect(page.locator("output")).to_contain_text("does not exist")
+        await page.get_by_role("link", name="Start a new conversation").click()
+
+        asked = ["Refund 8 and 9", "Are you there? 👩\u200d💻", *["Hello"] * 21]
+        await say(asked[0])
+        await expect(page.locator(".approval")).to_have_count(2)
+        await say(asked[1])
+        await entries.filter(has_text="order 9?").get_by_role("button", name="Approve").click()
+        await expect(page.locator(".decision")).to_have_text("Refund 54 for order 9: approved")
+        await page.reload()
+        await expect(page.locator("aside")).to_have_text(f"Waiting: {asked[1]}")
+        await entries.filter(has_text="order 8?").get_by_role("button", name="Decline").click()
+        for text in [*asked[2:], "bye"]:
+            await say(text)
+        await expect(page.locator("output")).to_have_text("The conversation has ended.")
+        await expect(questions).to_have_text([*asked, "bye"])
+        await expect(page.locator(".decision")).to_have_text([re.compile("8: declined"), re.compile("9: approved")])
+        await expect(page.locator(".answer")).to_have_count(len(asked) + 1)
+        shown = await entries.all_inner_texts()
+        await page.reload()
+        await expect(entries).to_have_text(shown)
+
+        await page.get_by_role("link", name="Start a new conversation").click()
+        await say("Hello again")
+        await expect(questions).to_have_text(["Hello again"])
+    assert (errors, re.findall(r"paid back \d+", server.log.read_text())) == ([], ["paid back 54"])
