@@ -17,10 +17,8 @@ import asyncio
 import inspect
 import json
 import sys
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import asdict
 from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
@@ -39,7 +37,7 @@ from starlette.routing import Match
 from starlette.types import Scope
 
 from . import node as nodes
-from .channel import channel_of, parent_node
+from .channel import parent_node
 from .cluster.project import find_project
 from .codec.sensitive import OWN_MARKS, RESULT, is_secret_name
 from .concurrency.stop_signals import watch_stop_signals
@@ -47,7 +45,6 @@ from .diagnostics.logger import LOG
 from .errors import (
     JobFailed,
     JobNotFound,
-    JobOutOfReach,
     NotAccepted,
     NotReached,
     NotRunning,
@@ -60,7 +57,8 @@ from .hosting.startup import StartupNode
 from .producer.after_commit import ask_or_keep, submit_or_keep
 from .runtime.execution.context import current
 from .settings.process_kind import is_test_runner
-from .streams.events import EVENT_HEADERS, STATES_WITHOUT_FAILURE, open_events
+from .streams.events import EventRequest, Source, output_source, progress_source, respond_asgi
+from .streams.progress import FINAL_STATES, RESULT_TIMEOUT_S, find_state, members_of, state_after
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit
 from .tasks.function_names import function_name
@@ -68,20 +66,14 @@ from .tasks.loader import integration_tasks, load
 from .tasks.overrides import running_applications
 from .tasks.task import Task
 from .tasks.template import definition_of
-from .views.outcomes import Outcomes
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 
 Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
-POLL_S = 0.5
-"""The interval at which the route `GET /{id}/events` polls the state of a job, and a wait checks for a stop signal."""
-RESULT_TIMEOUT_S = 5.0
-"""The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
-"""The longest wait for a result, and the time after which a browser's event stream ends and the browser reconnects."""
-FINAL_STATES = (*STATES_WITHOUT_FAILURE, "failed")
+"""The longest wait for a result."""
 _JSON = TypeAdapter(dict[str, Any])
 _JSON_WITH_BASE64 = TypeAdapter(dict[str, Any], config=ConfigDict(ser_json_bytes="base64"))
 # The folders matter because a virtual environment can be inside the project's folder.
@@ -94,6 +86,8 @@ _ROUTE_EXIT_STACK = "fastapi_function_astack"
 
 FastAPI closes this stack after the route returns. The key is not part of FastAPI's public API.
 """
+_REQUEST_EXIT_STACK = "fastapi_inner_astack"
+"""The key of the stack that FastAPI closes only after the response's last byte. It is not public either."""
 
 
 def lifespan(
@@ -357,38 +351,33 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         return job_id
 
     async def tell(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
-        return await _state(node, job_id)
+        with _lookup_errors():
+            return (await find_state(node, job_id))[0]
 
     async def wait(
-        node: Node, job_id: Annotated[str, Depends(authorized_job_id)], timeout: Annotated[float, Query(ge=0)] = 10
+        request: Request,
+        node: Node,
+        job_id: Annotated[str, Depends(authorized_job_id)],
+        timeout: Annotated[float, Query(ge=0)] = 10,
     ) -> Response:
+        await _exit_dependencies(request)
         with _lookup_errors():
             try:
                 result = await _result_before_stop(node, job_id, min(timeout, WAIT_MAX_S))
             except TimeoutError:
                 raise HTTPException(504, "the job has not finished yet") from None
             except JobFailed as error:  # Its text can be confidential.
-                state = _state_after(error)
+                state = state_after(error)
                 raise HTTPException(500 if state == "failed" else 409, f"the job's state is {state}") from None
         return Response(_result_to_json(job_id, result), media_type="application/json")
 
     async def follow(request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> Response:
-        must_end = _end_of_stream(request)
-        state = await _next_state(node, job_id, {})
-        if state is None:  # After an empty stream with status 200, a browser would reconnect forever.
-            return Response(status_code=204, media_type="text/event-stream")
-        return StreamingResponse(_stream_states(node, job_id, state, must_end), 200, EVENT_HEADERS, "text/event-stream")
+        return await _event_response(progress_source, request, node, job_id, request.query_params.get("after", ""))
 
     async def stream(
         request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)], after: str = ""
     ) -> Response:
-        after = request.headers.get("last-event-id") or after
-        response = await open_events(channel_of(node), job_id, after, _end_of_stream(request))
-        if response.events is not None:
-            return StreamingResponse(response.events, 200, EVENT_HEADERS, "text/event-stream")
-        if response.problem:
-            raise HTTPException(response.status, response.problem)
-        return Response(status_code=response.status)
+        return await _event_response(output_source, request, node, job_id, after)
 
     async def cancel(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
         with _lookup_errors():
@@ -402,8 +391,19 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     return routes
 
 
-class _OutOfReach(HTTPException):
-    """The response about a job that may be lost. That can last for hours, so no event stream waits for the job."""
+async def _exit_dependencies(request: Request) -> None:
+    """Run the exit code of the dependencies with `yield` now, so that a long response keeps no database connection."""
+    for key in (_ROUTE_EXIT_STACK, _REQUEST_EXIT_STACK):
+        if (stack := request.scope.get(key)) is not None:
+            await stack.aclose()
+
+
+async def _event_response(source: Source, request: Request, node: nodes.Node, job_id: str, after: str) -> Response:
+    await _exit_dependencies(request)
+    status, headers, body = await respond_asgi(source, node, EventRequest(job_id, request.headers.get, after))
+    if status >= 400 and isinstance(body, str):  # The application's handler may format the error.
+        raise HTTPException(status, json.loads(body)["detail"])
+    return Response(body, status, headers) if isinstance(body, str) else StreamingResponse(body, status, headers)
 
 
 @contextmanager
@@ -415,8 +415,6 @@ def _lookup_errors() -> Generator[None]:
         raise HTTPException(410, "the job's result has expired") from None
     except JobNotFound:
         raise HTTPException(404, "no such job") from None
-    except JobOutOfReach:
-        raise _OutOfReach(503, "the job cannot be looked up now") from None
     except NotReached, NotRunning, TimeoutError:
         raise HTTPException(503, "the job cannot be looked up now") from None
     except ParamsInvalid:  # The message lists jobs that `may_see` has not allowed.
@@ -425,27 +423,25 @@ def _lookup_errors() -> Generator[None]:
 
 async def _result_before_stop(node: nodes.Node, job_id: str, timeout_s: float) -> Any:
     """Wait for a job's result, but end with status 503 at a stop signal, because the server waits for the response."""
-    has_signal = watch_stop_signals()
+    stop_signal = watch_stop_signals()
     result = asyncio.ensure_future(node.result(job_id, timeout_s))
     try:
-        while not (await asyncio.wait([result], timeout=POLL_S))[0]:
-            if has_signal is not None and has_signal():
-                raise HTTPException(503, "the server is stopping: repeat the request")
+        await asyncio.wait([result] if stop_signal is None else [result, stop_signal], return_when="FIRST_COMPLETED")
+        if not result.done():
+            raise HTTPException(503, "the server is stopping: repeat the request")
         # A short timeout can pass before another node has sent the result of a finished job.
-        if isinstance(result.exception(), TimeoutError) and (await _state(node, job_id))["state"] in FINAL_STATES:
-            return await node.result(job_id, RESULT_TIMEOUT_S)
+        if isinstance(result.exception(), TimeoutError):
+            with _lookup_errors():
+                state, _ = await find_state(node, job_id)
+            if state["state"] in FINAL_STATES:
+                return await node.result(job_id, RESULT_TIMEOUT_S)
         return result.result()
     finally:
         result.cancel()
 
 
-def _members_of(result: object) -> Outcomes[object] | None:
-    """Return the outcome on each member if the result is that of a broadcast, or else None."""
-    return cast("Outcomes[object]", result) if isinstance(result, Outcomes) else None
-
-
 def _result_to_json(job_id: str, result: Any) -> bytes:
-    if (members := _members_of(result)) is not None:
+    if (members := members_of(result)) is not None:
         result = {  # The text of an error can be confidential.
             name: {"status": member.status, "value": member.value, "error": member.error and "the job has no result"}
             for name, member in members.items()
@@ -457,78 +453,3 @@ def _result_to_json(job_id: str, result: Any) -> bytes:
         return _JSON_WITH_BASE64.dump_json({**body, "bytes": "base64url"})
     except ValueError:
         raise HTTPException(406, "the result cannot be represented as JSON") from None
-
-
-async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
-    """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
-    with _lookup_errors():
-        with suppress(JobNotFound):  # the job has finished, or never existed
-            job = await node._queued_job(job_id)  # pyright: ignore[reportPrivateUsage]
-            state: dict[str, Any] = {
-                "id": job_id,
-                "state": "failed" if job.state == "dead" else job.state,
-                "attempt": job.attempt,
-            }
-            if job.is_suspended and job.reason is not None:  # The text of the reason can contain a message's key.
-                until = job.reason.until and job.reason.until.isoformat()
-                state |= {"state": "suspended", "reason": job.reason.kind, "until": until}
-            return state if job.progress is None else {**state, "progress": asdict(job.progress)}
-        return {"id": job_id, "state": await _final_state(node, job_id)}
-
-
-def _state_after(error: JobFailed) -> str:
-    return error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
-
-
-async def _final_state(node: nodes.Node, job_id: str) -> str:
-    try:
-        result = await node.result(job_id, RESULT_TIMEOUT_S)
-    except JobFailed as error:
-        return _state_after(error)
-    except ResultExpired as error:
-        if not error.status:
-            raise
-        return error.status
-    if (members := _members_of(result)) is None:
-        return "succeeded"
-    statuses = {member.status for member in members.values()}
-    if not (ran := statuses - {"skipped", "expired"}):  # as in `broadcast_outcome`
-        return "expired" if "expired" in statuses else "skipped"
-    return ran.pop() if ran in ({"succeeded"}, {"cancelled"}) else "failed"
-
-
-async def _next_state(node: nodes.Node, job_id: str, previous: dict[str, Any]) -> dict[str, Any] | None:
-    """Return a job's state, `previous` if the job cannot be looked up now, or None if it is unknown."""
-    try:
-        return await _state(node, job_id)
-    except _OutOfReach:
-        if previous:  # The stream has begun, and can only end.
-            return None
-        raise
-    except HTTPException as error:
-        return previous if error.status_code == 503 else None
-
-
-def _end_of_stream(request: Request) -> Callable[[], bool]:
-    """Return a function that tells whether an event stream must end, because the server may be waiting to stop."""
-    has_signal, ends_at_s = watch_stop_signals(), time.monotonic() + WAIT_MAX_S
-    if has_signal is None:
-        return lambda: time.monotonic() >= ends_at_s
-    # A server can also stop without a signal, for example after a number of requests. But a client that just reads the
-    # response does not reconnect, and would miss the end of the job.
-    reconnects = "text/event-stream" in request.headers.get("accept", "")
-    return lambda: has_signal() or (reconnects and time.monotonic() >= ends_at_s)
-
-
-async def _stream_states(
-    node: nodes.Node, job_id: str, state: dict[str, Any] | None, must_end: Callable[[], bool]
-) -> AsyncIterator[str]:
-    sent: dict[str, Any] = {}
-    while state is not None:
-        if state != sent:
-            yield f"data: {json.dumps(state)}\n\n"
-            sent = state
-        if sent.get("state") in FINAL_STATES or must_end():
-            return
-        await asyncio.sleep(POLL_S)
-        state = await _next_state(node, job_id, sent)

@@ -5,14 +5,15 @@ application context. A `flask` command other than `flask run` starts no node; it
 already running, and writes jobs to the journal if there are none.
 """
 
-from collections.abc import Iterable, Mapping
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Unpack, cast
 
-from flask import Flask
+from flask import Flask, Request, Response, current_app, request
 from flask.cli import ScriptInfo
 
 from .channel import Channel, channel_of, parent_node
@@ -28,11 +29,14 @@ from .runtime.execution.context import RUNNING
 from .runtime.execution.main_module import is_importing_tasks
 from .runtime.host import refuse_vanishing_disk
 from .runtime.lifecycle import NodeState
+from .streams.events import NO_SUCH_JOB, EventRequest, Source, output_source, progress_source, respond_wsgi
 from .tasks.middleware import MiddlewareLike
 from .tasks.running_nodes import setting_variables
 from .tasks.task import Task
 
 __all__ = ["Zhero"]
+
+MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
 _latest: Zhero | None = None
 
@@ -108,6 +112,48 @@ class Zhero:
             raise NotRunning("this extension has no application yet: call init_app(app)")
         return self._node
 
+    def stream_view(self, may_see: MaySee) -> Callable[[str], Response]:
+        """Return a view that streams a job's output as server-sent events, and continues after `Last-Event-ID`.
+
+        Each open stream occupies a thread of the server. `docs/reference/streams.md` lists the events and the status
+        codes.
+
+        Example:
+            ```python
+            app.add_url_rule("/jobs/<job_id>/stream", view_func=background.stream_view(may_see))
+            ```
+
+        Args:
+            may_see: A function, sync or async, that takes the request and a job id, and returns whether the request may
+                read that job's output. Knowing an id does not grant access.
+
+        Raises:
+            TypeError: `may_see` is not callable.
+        """
+        return self._event_view("zhero_stream", output_source, may_see)
+
+    def progress_view(self, may_see: MaySee) -> Callable[[str], Response]:
+        """Return a view that streams each change of a job's state or progress as a server-sent event.
+
+        It has the argument of `stream_view`.
+        """
+        return self._event_view("zhero_progress", progress_source, may_see)
+
+    def _event_view(self, endpoint: str, source: Source, may_see: MaySee) -> Callable[[str], Response]:
+        if not callable(may_see):
+            raise TypeError(f"may_see must be a function of the request and a job id, not {may_see!r}")
+
+        def view(job_id: str) -> Response:
+            allowed = may_see(request, job_id)
+            is_allowed = current_app.ensure_sync(_result_of)(allowed) if inspect.isawaitable(allowed) else allowed
+            event_request = EventRequest(job_id, request.headers.get, request.args.get("after", ""))
+            status, headers, body = respond_wsgi(source, self.node, event_request) if is_allowed else NO_SUCH_JOB
+            # Without `stream_with_context`, the teardown functions release their connections before the body begins.
+            return Response(body, status, headers)
+
+        view.__name__ = endpoint
+        return view
+
     def _start(self) -> None:
         if self.node.state in ("new", "starting"):  # concurrent first requests all wait for the start
             self.node.start()
@@ -124,6 +170,10 @@ class Zhero:
             self._start()
         except Exception as error:
             LOG.error("! node failed to start, retrying at the next request error=%s", error)
+
+
+async def _result_of(allowed: Awaitable[bool]) -> bool:
+    return await allowed
 
 
 class _LatestApplication:

@@ -329,9 +329,10 @@ async def run_scenario(call: Caller) -> None:
         assert await call.unrecorded(approval.send, job.id, True, key="first", hub=node)
         await job.result()
         first, _ = await call.items(job.stream)
+        limit = {"timeout": HOUR} if call.is_blocking else {}  # A coroutine uses `asyncio.timeout` instead.
         for parts in (
-            await call.items(job.stream, after=first.cursor),
-            await call.items(node.stream, job.id, after=first.cursor),
+            await call.items(job.stream, after=first.cursor, **limit),
+            await call.items(node.stream, job.id, after=first.cursor, **limit),
         ):
             assert [part.value for part in parts] == ["two"]
         assert await call(numbers.send, "sum", 3, start=adds, params={"number": 4}, hub=node)

@@ -152,7 +152,9 @@ def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> N
     refused.value.close()
     assert ask(f"jobs/{job['id']}?key=1")["state"] in ("ready", "lent", "running")
     events = [
-        json.loads(line.removeprefix("data: ")) for line in ask(f"jobs/{job['id']}/events?key=1").split("\n\n")[:-1]
+        json.loads(line.removeprefix("data: "))
+        for line in ask(f"jobs/{job['id']}/events?key=1").splitlines()
+        if line.startswith("data: ")
     ]
     assert events[-1]["state"] == "succeeded"
     assert isinstance(ask(f"jobs/{job['id']}/result?key=1")["result"], int)

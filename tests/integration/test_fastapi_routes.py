@@ -23,10 +23,10 @@ from tests.support.web_server import environment
 pytestmark = pytest.mark.slow
 
 APP = """
-import asyncio, os, pathlib, zhero, zhero.fastapi
+import asyncio, os, pathlib, zhero, zhero.fastapi, zhero.streams.events
 from fastapi import FastAPI
 
-zhero.fastapi.WAIT_MAX_S = float(os.environ["WAIT_MAX_S"])
+zhero.fastapi.WAIT_MAX_S = zhero.streams.events.RESPONSE_MAX_S = float(os.environ["WAIT_MAX_S"])
 
 @zhero.task(sensitive=["token"])
 async def export(token: str) -> None:
@@ -88,13 +88,13 @@ def test_routes_report_progress_and_cancellation(tmp_path: Path) -> None:
         job_on_server(tmp_path, "uvicorn", 0, wait_max_s=0.1) as (_, url),
         urlopen(f"{url}/events", timeout=PATIENCE_S) as stream,
     ):
-        events = (json.loads(line.removeprefix(b"data: ")) for line in stream if line.strip())
+        events = (json.loads(line.removeprefix(b"data: ")) for line in stream if line.startswith(b"data: "))
         running = next(event for event in events if "progress" in event)
         assert running["progress"] == {"done": 40, "total": 200, "text": "page 40 for (hidden)"}
         assert read(url) == (200, running)
         # Only the stream of a client that reconnects has a time limit.
         with urlopen(Request(f"{url}/events", headers={"Accept": "text/event-stream"}), timeout=PATIENCE_S) as limited:
-            assert limited.read().decode() == f"data: {json.dumps(running)}\n\n"
+            assert f"data: {json.dumps(running)}\n\n" in limited.read().decode()
         assert read(url, "DELETE")[1]["cancelled"]
         assert [*events][-1] == read(url)[1] == {"id": running["id"], "state": "cancelled"}
         assert read(f"{url}/result")[0] == 409
@@ -111,7 +111,7 @@ def test_routes_report_progress_and_cancellation(tmp_path: Path) -> None:
 )
 def test_open_requests_do_not_keep_the_server_from_stopping(tmp_path: Path, name: str, stop: int) -> None:
     with job_on_server(tmp_path, name, 3600) as (server, url), urlopen(f"{url}/events", timeout=PATIENCE_S) as stream:
-        assert b'"delayed"' in stream.readline()
+        assert b'"delayed"' in next(line for line in stream if line.startswith(b"data: "))
         with ThreadPoolExecutor(1) as thread:
             waiting = thread.submit(read, f"{url}/result?timeout=600")
             until_sync((tmp_path / "waiting").exists)

@@ -7,6 +7,7 @@ import contextlib
 import json
 import threading
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -167,6 +168,42 @@ async def test_stream_sync_yields_the_parts_of_a_running_thread():
 
     async with zhero.Node([slow]) as node:
         assert await asyncio.to_thread(read, node) == ["b"]
+
+
+async def test_stream_sync_times_out_while_the_job_is_quiet_and_can_continue():
+    def read(node, job):
+        for stream in (job.stream_sync, partial(node.stream_sync, job.id)):
+            with pytest.raises(TimeoutError, match="no part"):
+                next(stream(after=cursor, timeout="10ms"))
+            with pytest.raises(zhero.ParamsInvalid, match="timeout"):
+                stream(timeout=[1])
+        go.send_sync(job.id, 1)
+        return [part.value for part in job.stream_sync(after=cursor, timeout=PATIENCE_S)]
+
+    async with zhero.Node([talk]) as node:
+        job = await talk.enqueue()
+        async with contextlib.aclosing(job.stream()) as parts:
+            cursor = await anext(part.cursor async for part in parts if part.value == "d")
+        assert await asyncio.to_thread(read, node, job) == ["e", "f"]
+
+
+@pytest.mark.parametrize("method", ["stream_sync", "follow_sync"])
+async def test_job_that_reads_a_quiet_stream_ends_when_it_is_cancelled(method):
+    has_begun = threading.Event()
+
+    @zhero.task
+    def reader():
+        items = getattr(speak.options(run_in=3600).enqueue_sync([]), method)()
+        has_begun.set()
+        return len([*items])
+
+    async with zhero.Node([speak, reader], workers=1):
+        job = await reader.enqueue()
+        await until(has_begun.is_set)
+        await job.cancel()
+        with pytest.raises(zhero.JobCancelled):
+            await job.result(PATIENCE_S)
+        assert await (await speak.enqueue([], "free")).result(PATIENCE_S) == "free"
 
 
 # --- rules 2 and 4: replay, withdrawal and reset ----------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Streams through real servers of FastAPI and Django, and on the command line."""
+"""Streams through real servers of FastAPI, Django and Flask, and on the command line."""
 
 from __future__ import annotations
 
@@ -8,110 +8,20 @@ import subprocess
 import sys
 import urllib.error
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import ExitStack
 from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
 
 import zhero
-from tests.support.ports import free_port
+from tests.support.seeds import variants
+from tests.support.stream_servers import SERVERS, THREAD_COUNT, StreamServer
 from tests.support.waiting import PATIENCE_S, until_sync
-from tests.support.web_server import environment
 
 pytestmark = pytest.mark.slow
 
-TASKS = """
-import datetime, os, time, zhero
-
-@zhero.task(retries=1, backoff=0.001)
-def talk(kind):
-    if kind == "flood":
-        return zhero.emit("x" * 2**20)
-    if kind == "broken":
-        raise ValueError("confidential")
-    zhero.emit("one\\ntwo")
-    attempt = zhero.current().attempt
-    zhero.emit({"attempt": attempt, "on": datetime.date(2030, 1, 2)})
-    while not os.path.exists("go"):
-        time.sleep(0.01)
-    if attempt == 1:
-        raise OSError
-
-def may_see(request, job_id):
-    return job_id != "private"
-"""
-FASTAPI = """
-import zhero.fastapi
-from fastapi import FastAPI
-from shop.tasks import may_see, talk
-
-app = FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[talk]))
-app.include_router(zhero.fastapi.router(may_see), prefix="/jobs")
-
-@app.get("/start/{kind}")
-async def start(kind: str):
-    await talk.options(id=kind, run_in=3600 if kind == "later" else 0).enqueue(kind)
-"""
-DJANGO = """
-from django.conf import settings
-
-settings.configure(
-    SECRET_KEY="test", ROOT_URLCONF="app", ALLOWED_HOSTS=["127.0.0.1"], INSTALLED_APPS=["shop"],
-    TASKS={"default": {"BACKEND": "zhero.django.Backend"}},
-)
-import zhero.django
-from django.core.asgi import get_asgi_application
-from django.core.wsgi import get_wsgi_application
-from django.http import HttpResponse
-from django.urls import path
-from shop.tasks import may_see, talk
-
-zhero.django.streams.RESPONSE_MAX_S = 3600
-
-def start(request, kind):
-    talk.options(id=kind, run_in=3600 if kind == "later" else 0).enqueue_sync(kind)
-    return HttpResponse()
-
-async def may_see_async(request, job_id):
-    return may_see(request, job_id)
-"""
-DJANGO_END = """
-urlpatterns = [path("start/<kind>", start), path("jobs/<job_id>/stream", zhero.django.stream_view({may_see}))]
-app = zhero.django.{kind}(get_{kind}_application())
-"""
-SERVERS = {
-    "fastapi": (FASTAPI, "uvicorn --port {port}"),
-    "django-asgi": (DJANGO + DJANGO_END.format(kind="asgi", may_see="may_see_async"), "uvicorn --port {port}"),
-    "django-wsgi": (
-        DJANGO + DJANGO_END.format(kind="wsgi", may_see="may_see"),
-        "gunicorn --threads 4 -b 127.0.0.1:{port}",
-    ),
-}
-
-
-@contextmanager
-def serve(folder: Path, name: str) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    source, command = SERVERS[name]
-    (folder / "shop").mkdir()
-    for file, text in {"app.py": source, "shop/__init__.py": "", "shop/tasks.py": TASKS, "pyproject.toml": ""}.items():
-        (folder / file).write_text(text)
-    port = free_port()
-    arguments = [sys.executable, "-m", *command.format(port=port).split(), "app:app"]
-    with subprocess.Popen(arguments, cwd=folder, env=environment(folder)) as server:
-
-        def has_started() -> bool:
-            with suppress(urllib.error.URLError, ConnectionError):
-                return status_of(f"http://127.0.0.1:{port}/start/talk") == 200
-            return False
-
-        try:
-            until_sync(has_started)
-            yield f"http://127.0.0.1:{port}", server
-        finally:
-            (folder / "go").touch()
-            server.terminate()
+NO_TIME_LIMIT = {"RESPONSE_MAX_S": 3600, "WSGI_RESPONSE_MAX_S": 3600}
 
 
 def status_of(url: str, last_id: str = "") -> int:
@@ -125,15 +35,17 @@ def status_of(url: str, last_id: str = "") -> int:
 
 def events_of(url: str, last_id: str = "") -> Iterator[tuple[str, Any, str]]:
     """Yield the type, the data and the id of each event. The response is open after the first item, which is empty."""
-    with urlopen(Request(url, headers={"Last-Event-ID": last_id}), timeout=PATIENCE_S) as response:
+    headers = {"Last-Event-ID": last_id, "Accept-Encoding": "gzip"}
+    with urlopen(Request(url, headers=headers), timeout=PATIENCE_S) as response:
         assert response.headers["Content-Type"].startswith("text/event-stream")
+        assert response.headers["Content-Encoding"] != "gzip"
         yield "", None, ""
         fields: dict[str, str] = {}
         for line in response:
             name, _, value = line.decode().rstrip("\n").partition(": ")
             fields[name] = value
             if not name and "data" in fields:
-                yield fields.get("event", "message"), json.loads(fields["data"]), fields["id"]
+                yield fields.get("event", "message"), json.loads(fields["data"]), fields.get("id", "")
                 fields = {}
 
 
@@ -141,10 +53,15 @@ def read_all(url: str, last_id: str = "") -> list[tuple[str, Any]]:
     return [event[:2] for event in events_of(url, last_id)][1:]
 
 
-@pytest.mark.parametrize("name", SERVERS)
+@pytest.mark.parametrize("name", variants([*SERVERS], in_ci=["fastapi", "django-asgi", "flask"]))
 def test_server_sends_the_output_as_events_and_continues_after_the_last_id(name, tmp_path):
-    with serve(tmp_path, name) as (base, server):
-        url = f"{base}/jobs/talk/stream"
+    with StreamServer(tmp_path, name, **NO_TIME_LIMIT) as server:
+        server.start()
+        server.get("start/talk")
+        base = server.url
+        url, states = f"{base}/jobs/talk/stream", events_of(f"{base}/jobs/talk/events")
+        running = next(state for _, state, _ in states if state and "progress" in state)
+        assert (running["state"], running["progress"]) == ("running", {"done": 1, "total": 2, "text": ""})
         live = events_of(url)
         _, first, second = next(live), next(live), next(live)
         assert (first[:2], second[:2]) == (("message", "one\ntwo"), ("message", {"attempt": 1, "on": "2030-01-02"}))
@@ -153,17 +70,45 @@ def test_server_sends_the_output_as_events_and_continues_after_the_last_id(name,
         assert [event[:2] for event in live] == read_all(url, second[2]) == [("reset", None), first[:2], *rest]
         assert read_all(url, first[2]) == read_all(f"{url}?after={first[2]}") == rest
         assert (status_of(url, "end"), status_of(url, "nonsense")) == (204, 400)
+        assert [*states][-1] == ("message", {"id": "talk", "state": "succeeded"}, "end")
+        assert status_of(f"{base}/jobs/talk/events", "end") == status_of(f"{base}/jobs/unknown/events") == 204
 
-        for kind in ("private", "broken", "flood", "later"):
+        for kind in ("private", "broken", "flood", "values", "later"):
             status_of(f"{base}/start/{kind}")
         assert status_of(f"{base}/jobs/private/stream") == status_of(f"{base}/jobs/unknown/stream") == 404
+        assert status_of(f"{base}/jobs/private/events") == 404
+        assert read_all(f"{base}/jobs/values/stream")[0][1] == [2**53 - 1, str(2**53 + 1), str(-(2**63)), "Grüße\u2028"]
         assert read_all(f"{base}/jobs/broken/stream") == [("end", {"state": "failed", "truncated": False})]
         assert read_all(f"{base}/jobs/flood/stream") == [("end", {"state": "succeeded", "truncated": True})]
 
-        if name != "django-wsgi":  # A stop signal ends an open response.
+        if "uvicorn" in SERVERS[name][1]:  # A stop signal ends an open response.
             next(waiting := events_of(f"{base}/jobs/later/stream"))
-            server.terminate()
+            server.process.terminate()
             assert [*waiting] == []
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", SERVERS)
+def test_idle_streams_send_keep_alives_and_release_their_resources(name, tmp_path):
+    is_asgi = "uvicorn" in SERVERS[name][1]
+    with StreamServer(tmp_path, name, KEEP_ALIVE_S=0.1, WSGI_KEEP_ALIVE_S=0.1, **NO_TIME_LIMIT) as server:
+        server.start()
+        server.get("start/later")
+        for route in ("stream", "events", "stream"):  # Under WSGI, each round needs the threads of the last one.
+            with ExitStack() as stack:
+                for _ in range(THREAD_COUNT - 1):
+                    stream = stack.enter_context(urlopen(f"{server.url}/jobs/later/{route}", timeout=PATIENCE_S))
+                    assert b":\n" in stream
+                assert json.loads(server.get("resources"))["connections"] == 0
+                until_sync(lambda: not is_asgi or json.loads(server.get("resources"))["threads"] == 0)
+
+
+@pytest.mark.release
+def test_wsgi_response_ends_at_its_time_limit(tmp_path):
+    with StreamServer(tmp_path, "flask", WSGI_RESPONSE_MAX_S=0.1) as server:
+        server.start()
+        server.get("start/later")
+        assert read_all(f"{server.url}/jobs/later/stream") == []
 
 
 @pytest.mark.anyio
@@ -177,7 +122,8 @@ async def test_command_line_follows_the_output_and_fails_with_the_job():
         await gate.wait()
         if fails or zhero.current().attempt == 1:
             raise ValueError("no luck")
-        zhero.emit("end")
+        for text in ("山田\u3000太郎\t👩\u200d💻\r", "\n", {"Grüße\x9b": 2**60}, "a\rb\r"):
+            zhero.emit(text)
 
     async def follow(*arguments):
         command, pipe = [sys.executable, "-m", "zhero", "job", *arguments, "--follow", "--cluster=cli"], subprocess.PIPE
@@ -190,7 +136,8 @@ async def test_command_line_follows_the_output_and_fails_with_the_job():
         assert json.loads(await lines.stdout.readline())["value"] == "red \x1b[31m"
         gate.set()
         output, notices = await text.communicate()
-        assert (text.returncode, output) == (0, b'red \\x1b[31m{"attempt": 2}\nend\n')
+        expected = f'red \\x1b[31m{{"attempt": 2}}\n山田\u3000太郎\t👩\u200d💻\n{{"Grüße\\u009b": {2**60}}}\na\\rb\\r\n'
+        assert (text.returncode, output.decode()) == (0, expected)
         assert b"withdrawn" in notices
         output, notices = await lines.communicate()
         assert (lines.returncode, json.loads(output.splitlines()[-1])["reset"]) == (1, True)

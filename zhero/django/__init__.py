@@ -12,7 +12,7 @@ process that runs tasks but serves no requests.
 from .backend import Backend, ImmediateBackend, get_hub
 from .commit import enqueue_on_commit, send_on_commit
 from .servers import asgi, wsgi
-from .streams import stream_view
+from .streams import progress_view, stream_view
 
 __all__ = [
     "Backend",
@@ -20,6 +20,7 @@ __all__ = [
     "asgi",
     "enqueue_on_commit",
     "get_hub",
+    "progress_view",
     "send_on_commit",
     "stream_view",
     "wsgi",

@@ -1,28 +1,31 @@
-"""A Django view that streams the output of a job as server-sent events."""
+"""Django views that stream the output or the progress of a job as server-sent events."""
 
 import inspect
-import time
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing
 from importlib import import_module
 from typing import Any
 
-from ..channel import channel_of
-from ..concurrency.greenlets import has_gevent_threads
-from ..concurrency.iteration import iterate
-from ..concurrency.stop_signals import watch_stop_signals
-from ..errors import NotRunning
-from ..streams.events import EVENT_HEADERS, open_events
+from ..streams.events import (
+    NO_SUCH_JOB,
+    EventRequest,
+    EventResponse,
+    Source,
+    output_source,
+    progress_source,
+    respond_asgi,
+    respond_wsgi,
+)
 from .backend import get_hub
 
-RESPONSE_MAX_S = 20.0
-"""The time after which a response ends and the browser reconnects. gunicorn kills a worker after 30 seconds."""
+MaySee = Callable[[Any, str], bool | Awaitable[bool]]
 
+_db: Any = import_module("django.db")
 _http: Any = import_module("django.http")
-_async_to_sync: Any = import_module("asgiref.sync").async_to_sync
+_asgiref: Any = import_module("asgiref.sync")
 
 
-def stream_view(may_see: Callable[[Any, str], bool | Awaitable[bool]], *, alias: str = "default") -> Callable[..., Any]:
+def stream_view(may_see: MaySee, *, alias: str = "default") -> Callable[..., Any]:
     """Return a view that streams a job's output as server-sent events, and continues after `Last-Event-ID`.
 
     The view works under ASGI and WSGI. Under WSGI, each open stream occupies a thread of the server.
@@ -41,16 +44,30 @@ def stream_view(may_see: Callable[[Any, str], bool | Awaitable[bool]], *, alias:
     Raises:
         TypeError: `may_see` is not callable.
     """
+    return _event_view(output_source, may_see, alias)
+
+
+def progress_view(may_see: MaySee, *, alias: str = "default") -> Callable[..., Any]:
+    """Return a view that streams each change of a job's state or progress as a server-sent event.
+
+    It has the arguments of `stream_view`.
+    """
+    return _event_view(progress_source, may_see, alias)
+
+
+def _event_view(source: Source, may_see: MaySee, alias: str) -> Callable[..., Any]:
     if not callable(may_see):
-        raise TypeError(f"stream_view takes a function of the request and a job id, not {may_see!r}")
+        raise TypeError(f"may_see must be a function of the request and a job id, not {may_see!r}")
 
     def stream(request: Any, job_id: str) -> Any:
         if request.method != "GET":
             return _http.HttpResponseNotAllowed(["GET"])
         allowed = may_see(request, job_id)
-        if not (_async_to_sync(_result_of)(allowed) if inspect.isawaitable(allowed) else allowed):
-            return _http.JsonResponse({"detail": "no such job"}, status=404)
-        return _respond(request, job_id, alias)
+        if not (_asgiref.async_to_sync(_result_of)(allowed) if inspect.isawaitable(allowed) else allowed):
+            return _to_django(NO_SUCH_JOB)
+        respond = _asgiref.async_to_sync(respond_asgi) if hasattr(request, "scope") else respond_wsgi
+        event_request = EventRequest(job_id, request.headers.get, request.GET.get("after", ""))
+        return _to_django(respond(source, get_hub(alias), event_request))
 
     return stream
 
@@ -59,28 +76,39 @@ async def _result_of(allowed: Awaitable[bool]) -> bool:
     return await allowed
 
 
-def _respond(request: Any, job_id: str, alias: str) -> Any:
-    if has_gevent_threads():  # The event loop of this response would appear to run in every greenlet.
-        raise NotRunning("stream_view does not work under gevent: serve it with threads or with ASGI")
-    channel, is_asgi = channel_of(get_hub(alias)), hasattr(request, "scope")
-    after = request.headers.get("Last-Event-ID") or request.GET.get("after", "")
-    opened = open_events(channel, job_id, after, _end_of_response(is_asgi))
-    response = channel.run_query(opened, needs_loop=True)
-    if response.problem:
-        return _http.JsonResponse({"detail": response.problem}, status=response.status)
-    if response.events is None:
-        return _http.HttpResponse(status=response.status)
-    events = response.events if is_asgi else iterate(response.events, nullcontext)
-    return _http.StreamingHttpResponse(events, content_type="text/event-stream", headers=EVENT_HEADERS)
+def _to_django(response: EventResponse[Any]) -> Any:
+    status, headers, body = response
+    if isinstance(body, str):
+        return _http.HttpResponse(body, status=status, headers=headers)
+    # Django releases a request's resources only after the last byte. The body releases them before its first one,
+    # and not the view, because middleware can still use the database after the view has returned.
+    content = _asgi_content(body) if inspect.isasyncgen(body) else _wsgi_content(body)
+    return _http.StreamingHttpResponse(content, status=status, headers=headers)
 
 
-def _end_of_response(is_asgi: bool) -> Callable[[], bool]:
-    """Return a function that tells whether a response must end, because the server may be waiting to stop."""
-    ends_at_s = time.monotonic() + RESPONSE_MAX_S
-    # The view runs in a thread, but only the server's event loop can watch signals.
-    has_signal = _async_to_sync(_watch_signals)() if is_asgi else None
-    return lambda: time.monotonic() >= ends_at_s or (has_signal is not None and has_signal())
+def _wsgi_content(body: Iterator[str]) -> Iterator[str]:
+    _close_connections()
+    yield from body
 
 
-async def _watch_signals() -> Callable[[], bool] | None:
-    return watch_stop_signals()
+async def _asgi_content(body: AsyncGenerator[str]) -> AsyncIterator[str]:
+    await _asgiref.sync_to_async(_close_connections)()
+    _end_request_thread()
+    async with aclosing(body):
+        async for text in body:
+            yield text
+
+
+def _close_connections() -> None:
+    for connection in _db.connections.all(initialized_only=True):
+        if not connection.in_atomic_block:  # Only a test's transaction is still open here.
+            connection.close()
+
+
+def _end_request_thread() -> None:
+    """End the thread that asgiref keeps for the request's synchronous code. asgiref starts another if it needs one."""
+    context = _asgiref.SyncToAsync.thread_sensitive_context.get(None)
+    if context is None or getattr(context, "_executor", None) is not None:  # The application owns such an executor.
+        return
+    if (executor := _asgiref.SyncToAsync.context_to_thread_executor.pop(context, None)) is not None:
+        executor.shutdown(wait=False)

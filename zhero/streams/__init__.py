@@ -8,7 +8,8 @@
     states.py    following the state and the progress of one job
     snapshot.py  the output that a job has at the moment
     texts.py     a part as JSON or text
-    events.py    a stream as server-sent events
+    progress.py  the state of a job as JSON for an application's users
+    events.py    output and progress as server-sent events
 
 The output of a job is in one of three places, and a cursor is valid in all of them:
 

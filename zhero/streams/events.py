@@ -1,88 +1,188 @@
-"""The output of a job as server-sent events, for the routes of FastAPI and Django.
+"""The output and the progress of a job as server-sent events, for the routes of FastAPI, Django and Flask.
 
 A browser's `EventSource` reconnects after a response with status 200 has ended, and sends the id of its last event.
 It gives up after any other status. So a passing fault only ends the response, and the status 204 ends the stream.
 """
 
+import asyncio
+import json
+import math
 import time
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, nullcontext, suppress
 from typing import NamedTuple
 
-from ..channel import Channel
+from ..channel import channel_of
 from ..codec.output import parse_cursor
+from ..concurrency.greenlets import has_gevent_threads
+from ..concurrency.iteration import TimedIterator, iterate
+from ..concurrency.stop_signals import watch_stop_signals
 from ..errors import JobFailed, JobNotFound, JobOutOfReach, NotReached, NotRunning, OutputTruncated, ParamsInvalid
 from .part import Part
+from .progress import FINAL_STATES, ResultSource, State, each_state, find_state, state_after
 from .reader import Batches, Target, find_target, read_batches
-from .texts import to_json
+from .texts import to_browser_json
 
-EVENT_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would hold the events back
-STATES_WITHOUT_FAILURE = ("succeeded", "cancelled", "expired", "skipped")
 KEEP_ALIVE_S = 10.0
 """The time without events after which a comment is sent, so that no proxy closes the connection."""
+WSGI_KEEP_ALIVE_S = 2.0
+"""The shorter time under WSGI, where only a failed write shows that the reader has left, and frees its thread."""
+RESPONSE_MAX_S = 60.0
+"""The time after which a response ends, because a server that is stopping may be waiting for it."""
+WSGI_RESPONSE_MAX_S = 20.0
+"""The shorter time under WSGI. gunicorn kills a worker after 30 seconds."""
 END_ID = "end"
 """The id of the last event."""
+
+_EVENT_HEADERS = {
+    "Content-Type": "text/event-stream; charset=utf-8",
+    "Cache-Control": "no-store, no-transform",
+    "Content-Encoding": "identity",  # Middleware that compresses would hold the events back, but skips this response.
+    "X-Accel-Buffering": "no",  # nginx would hold them back too.
+}
 _RECONNECT_SOON = "retry: 500\n\n"
+_KEEP_ALIVE = ":\n\n"
+
+Events = AsyncGenerator[str]
+Source = Callable[[ResultSource, str, str], Awaitable["Events | EventResponse[str]"]]
+"""A function of a hub, a job id and the reader's last event id. It returns the events, or else a whole response."""
 
 
-class EventResponse(NamedTuple):
-    """The response to a request for a stream. It has either `events`, or a `problem`, or the status 204."""
+class EventRequest(NamedTuple):
+    """The parts of a request for a stream.
+
+    Attributes:
+        header: Returns the value of a header, or None.
+        after: The query parameter that applies if there is no header `Last-Event-ID`.
+    """
+
+    job_id: str
+    header: Callable[[str], str | None]
+    after: str
+
+
+class EventResponse[Body](NamedTuple):
+    """A response, whose body is a text or yields the events."""
 
     status: int
-    problem: str = ""
-    events: AsyncGenerator[str] | None = None
+    headers: dict[str, str]
+    body: Body
 
 
-async def open_events(channel: Channel, job_id: str, after: str, must_end: Callable[[], bool]) -> EventResponse:
-    """Look up a job, and return the response that streams its output. Any event loop can iterate over its events.
+async def respond_asgi(
+    source: Source, hub: ResultSource, request: EventRequest
+) -> EventResponse[AsyncIterator[str]] | EventResponse[str]:
+    """Look up a job, and return the response for an ASGI server. Call this on the server's event loop."""
+    stop_signal = watch_stop_signals()
+    if isinstance(events := await _open(source, hub, request), EventResponse):
+        return events
+    # A server can also stop without a signal, for example after a number of requests. But a client that just reads the
+    # response does not reconnect, and would miss the end of the job.
+    reconnects = "text/event-stream" in (request.header("Accept") or "")
+    max_s = RESPONSE_MAX_S if reconnects or stop_signal is None else math.inf
+    return EventResponse(200, _EVENT_HEADERS, _body(events, KEEP_ALIVE_S, max_s, stop_signal))
 
-    Args:
-        after: The id of the last event that the caller has received, or "".
-        must_end: Returns whether the response must end now, for example because the server is stopping.
+
+def respond_wsgi(
+    source: Source, hub: ResultSource, request: EventRequest
+) -> EventResponse[Iterator[str]] | EventResponse[str]:
+    """Look up a job, and return the response for a WSGI server.
+
+    Raises:
+        NotRunning: gevent has replaced threads with greenlets.
     """
+    if has_gevent_threads():  # The event loop of this response would appear to run in every greenlet.
+        raise NotRunning("event streams do not work under gevent: run gunicorn with `-k gthread`, or use ASGI")
+    if isinstance(events := channel_of(hub).run_query(_open(source, hub, request), needs_loop=True), EventResponse):
+        return events
+    body = _body(events, WSGI_KEEP_ALIVE_S, WSGI_RESPONSE_MAX_S, None)
+    return EventResponse(200, _EVENT_HEADERS, iterate(body, nullcontext))
+
+
+def _problem(status: int, detail: str) -> EventResponse[str]:
+    return EventResponse(status, {"Content-Type": "application/json"}, json.dumps({"detail": detail}))
+
+
+NO_SUCH_JOB = _problem(404, "no such job")
+_NO_EVENTS = EventResponse(204, {}, "")
+
+
+async def _open(source: Source, hub: ResultSource, request: EventRequest) -> Events | EventResponse[str]:
+    after = request.header("Last-Event-ID") or request.after
     if after == END_ID:
-        return EventResponse(204)
-    if parse_cursor(after) is None:
-        return EventResponse(400, "the cursor is invalid")
+        return _NO_EVENTS
     try:
-        target = await find_target(channel, job_id)
-    except JobNotFound:
-        return EventResponse(404, "no such job")
+        return await source(hub, request.job_id, after)
     except JobOutOfReach:  # That can last for hours.
-        return EventResponse(503, "the job cannot be looked up now")
+        return _problem(503, "the job cannot be looked up now")
     except ParamsInvalid:  # The message lists jobs that the caller may not see.
-        return EventResponse(400, "the id does not identify one job")
-    except NotReached, NotRunning:
-        return EventResponse(200, events=_events(None, must_end))
+        return _problem(400, "the id does not identify one job")
+    except NotReached, NotRunning, TimeoutError:
+        return EventResponse(200, _EVENT_HEADERS, _RECONNECT_SOON)
+
+
+async def _body(events: Events, keep_alive_s: float, max_s: float, stop_signal: asyncio.Future[None] | None) -> Events:
+    """Yield the events with keep-alives between them, until they end or the response must end."""
+    ends_at_s, stops = time.monotonic() + max_s, [] if stop_signal is None else [stop_signal]
+    async with aclosing(TimedIterator(events)) as iterator:
+        yield _RECONNECT_SOON
+        # After an error, the next request continues, or gets the matching status.
+        with suppress(StopAsyncIteration, JobNotFound, NotReached, NotRunning, ParamsInvalid):
+            while (left_s := ends_at_s - time.monotonic()) > 0 and not any(stop.done() for stop in stops):
+                yield await iterator.next(min(keep_alive_s, left_s), *stops) or _KEEP_ALIVE
+
+
+# --- output -------------------------------------------------------------------------------------------------------
+
+
+async def output_source(hub: ResultSource, job_id: str, after: str) -> Events | EventResponse[str]:
+    if parse_cursor(after) is None:
+        return _problem(400, "the cursor is invalid")
+    try:
+        target = await find_target(channel_of(hub), job_id)
+    except JobNotFound:
+        return NO_SUCH_JOB
 
     async def find() -> Target:
         return target
 
-    return EventResponse(200, events=_events(read_batches(channel, find, after), must_end))
+    return _output_events(read_batches(channel_of(hub), find, after))
 
 
-async def _events(batches: Batches | None, must_end: Callable[[], bool]) -> AsyncGenerator[str]:
-    yield _RECONNECT_SOON
-    if batches is None:
-        return
-    state, is_truncated, sent_at = "succeeded", False, time.monotonic()
+async def _output_events(batches: Batches) -> Events:
+    state, is_truncated = "succeeded", False
     try:
         async with aclosing(batches):
             async for parts in batches:
-                if parts or time.monotonic() - sent_at >= KEEP_ALIVE_S:
-                    yield "".join(map(_format_part, parts)) or ":\n\n"
-                    sent_at = time.monotonic()
-                if must_end():
-                    return
+                if parts:
+                    yield "".join(map(_format_part, parts))
     except JobFailed as error:  # Its text can be confidential.
-        state = error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
+        state = state_after(error)
     except OutputTruncated:
         is_truncated = True
-    except JobNotFound, NotReached, NotRunning:  # The next request continues, or gets the matching status.
-        return
-    yield f"event: end\nid: {END_ID}\ndata: {to_json({'state': state, 'truncated': is_truncated})}\n\n"
+    yield _format_event({"state": state, "truncated": is_truncated}, END_ID, "end")
 
 
 def _format_part(part: Part) -> str:
-    kind = "event: reset\n" if part.reset else ""
-    return f"{kind}id: {part.cursor}\ndata: {to_json(part.value)}\n\n"
+    return _format_event(part.value, part.cursor, "reset" if part.reset else "")
+
+
+def _format_event(value: object, event_id: str, kind: str = "") -> str:
+    fields = {"event": kind, "id": event_id, "data": to_browser_json(value)}
+    return "".join(f"{name}: {text}\n" for name, text in fields.items() if text) + "\n"
+
+
+# --- progress -----------------------------------------------------------------------------------------------------
+
+
+async def progress_source(hub: ResultSource, job_id: str, after: str) -> Events | EventResponse[str]:
+    try:
+        return _progress_events(each_state(hub, *await find_state(hub, job_id)))
+    except JobNotFound:
+        return _NO_EVENTS
+
+
+async def _progress_events(states: AsyncGenerator[State]) -> Events:
+    async with aclosing(states):
+        async for state in states:
+            yield _format_event(state, END_ID if state["state"] in FINAL_STATES else "")

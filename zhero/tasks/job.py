@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..concurrency.greenlets import has_gevent_threads
-from ..concurrency.iteration import iterate
 from ..core.schema.ids import JobId, display_id, format_job_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refusal, Refused, WakeJob
 from ..core.schema.values import RESULT_EVICTED, Outcome, Status
@@ -215,10 +214,12 @@ class Job(Generic[R_co]):
 
     def follow_sync(self) -> Generator[JobView]:
         """Yield the snapshots of `follow`, and block between them. Use this in a thread with no event loop."""
+        from ..streams.blocking import each_sync
+
         require_no_event_loop("follow_sync()", "use `async for view in job.follow()` here")
         if has_gevent_threads():  # The event loop of `iterate` would appear to run in every greenlet.
             raise NotRunning("follow_sync() does not work under gevent: call `view_sync` repeatedly, or `result_sync`")
-        yield from iterate(self.follow(), self._channel.waiting_sync)
+        yield from each_sync(self._channel, self.follow())
 
     def stream(self, *, after: str = "") -> AsyncGenerator[Part]:
         """Yield the job's output while it is emitted, and end with the job. See `Hub.stream`.
@@ -242,11 +243,21 @@ class Job(Generic[R_co]):
 
         return each_part(self._batches(after))
 
-    def stream_sync(self, *, after: str = "") -> Generator[Part]:
-        """Yield the parts of `stream`, and block between them. Use this in a thread with no event loop."""
+    def stream_sync(self, *, after: str = "", timeout: Duration | None = None) -> Generator[Part]:
+        """Yield the parts of `stream`, and block between them. Use this in a thread with no event loop.
+
+        Args:
+            after: The `cursor` of the last part that the caller has received. By default, start at the first part.
+            timeout: The maximum wait for each part, as a `Duration`, or None to wait indefinitely.
+
+        Raises:
+            TimeoutError: No part arrived in time. The job is not cancelled.
+            asyncio.CancelledError: The caller is a job that has been asked to stop.
+            ZheroError: Any error that `stream` raises.
+        """
         from ..streams.blocking import each_part_sync
 
-        return each_part_sync(self._channel, self._batches(after))
+        return each_part_sync(self._channel, self._batches(after), timeout_s(timeout))
 
     def _batches(self, after: str) -> AsyncGenerator[list[Part]]:
         from ..streams.reader import Target, read_batches
