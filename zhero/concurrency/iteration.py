@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import AbstractContextManager, closing
+from typing import Any
 
 
 class TimedIterator[T]:
@@ -19,7 +20,8 @@ class TimedIterator[T]:
             StopAsyncIteration: The generator has ended.
         """
         step = self._step = self._step or asyncio.ensure_future(anext(self._items))
-        await asyncio.wait([step, *interruptions], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        futures: list[asyncio.Future[Any]] = [step, *interruptions]
+        await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         if not step.done():
             return None
         self._step = None

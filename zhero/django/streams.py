@@ -82,7 +82,7 @@ def _to_django(response: EventResponse[Any]) -> Any:
         return _http.HttpResponse(body, status=status, headers=headers)
     # Django releases a request's resources only after the last byte. The body releases them before its first one,
     # and not the view, because middleware can still use the database after the view has returned.
-    content = _asgi_content(body) if inspect.isasyncgen(body) else _wsgi_content(body)
+    content = _asgi_content(body) if hasattr(body, "__anext__") else _wsgi_content(body)
     return _http.StreamingHttpResponse(content, status=status, headers=headers)
 
 
