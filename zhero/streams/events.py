@@ -8,7 +8,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import aclosing, nullcontext, suppress
 from typing import NamedTuple
 
@@ -71,7 +71,7 @@ class EventResponse[Body](NamedTuple):
 
 async def respond_asgi(
     source: Source, hub: ResultSource, request: EventRequest
-) -> EventResponse[AsyncIterator[str]] | EventResponse[str]:
+) -> EventResponse[Events] | EventResponse[str]:
     """Look up a job, and return the response for an ASGI server. Call this on the server's event loop."""
     stop_signal = watch_stop_signals()
     if isinstance(events := await _open(source, hub, request), EventResponse):
@@ -85,7 +85,7 @@ async def respond_asgi(
 
 def respond_wsgi(
     source: Source, hub: ResultSource, request: EventRequest
-) -> EventResponse[Iterator[str]] | EventResponse[str]:
+) -> EventResponse[Generator[str]] | EventResponse[str]:
     """Look up a job, and return the response for a WSGI server.
 
     Raises:
