@@ -59,6 +59,10 @@ async def until_suspended(job: zhero.Job[object]) -> None:
     await until(is_suspended)
 
 
+async def has_state(job: zhero.Job[object], state: str) -> bool:
+    return (await job.view()).state == state
+
+
 # --- rule 1: live parts -----------------------------------------------------------------------------------------------
 
 
@@ -266,7 +270,7 @@ async def test_failed_try_of_a_step_is_withdrawn_and_parallel_parts_stay():
         assert page.values == await values_of(job.stream())
 
 
-async def test_failed_attempt_is_withdrawn_while_the_job_waits_for_its_retry():
+async def test_failed_attempt_is_withdrawn_only_when_the_retry_replaces_it():
     gate = asyncio.Event()
 
     @zhero.task(retries=1, backoff=3600)
@@ -281,9 +285,11 @@ async def test_failed_attempt_is_withdrawn_while_the_job_waits_for_its_retry():
         page = Page((job := await flaky.enqueue()).stream())
         await page.shows("saved", "attempt 1")
         gate.set()
-        await page.shows("saved")
+        await until(lambda: has_state(job, "delayed"))
+        await (later := Page(job.stream())).shows("saved", "attempt 1")
+        assert page.values == later.values
         await job.wake()
-        assert await page.end() == ["saved", "attempt 2"]
+        assert await page.end() == await later.end() == ["saved", "attempt 2"]
         assert page.reset_count == 1
 
 
@@ -326,7 +332,7 @@ async def test_retry_from_a_step_withdraws_the_parts_of_the_repeated_steps():
         await node.advance(60)
         await node.pause(checked)
         await node.retry(job.id, from_step=2)
-        await (page := Page(job.stream())).shows("first")
+        await (page := Page(job.stream())).shows("start", "first", "bad")
         await node.resume(checked)
         await node.advance(60)
         assert await page.end() == ["start", "first", "good"]
@@ -512,7 +518,7 @@ async def suspended_count(node: zhero.Node, count: int) -> bool:
 # --- rule 6: the end --------------------------------------------------------------------------------------------------
 
 
-async def test_stream_of_a_failed_job_ends_with_its_saved_parts_and_its_error():
+async def test_stream_of_a_failed_job_ends_with_its_last_output_and_its_error():
     gate = asyncio.Event()
 
     @zhero.task(retries=0)
@@ -528,7 +534,7 @@ async def test_stream_of_a_failed_job_ends_with_its_saved_parts_and_its_error():
         for open_page in (lambda: early, lambda: Page(job.stream())):
             with pytest.raises(zhero.JobFailed, match="ValueError: no luck"):
                 await (page := open_page()).end()
-            assert page.values == ["saved"]
+            assert page.values == ["saved", "unsaved"]
 
 
 async def test_stream_of_a_cancelled_job_keeps_its_parts_and_raises():

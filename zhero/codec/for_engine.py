@@ -6,6 +6,7 @@ from .celery_ids import CELERY_IDS
 from .dynamic_schedules import SCHEDULES
 from .mail import convert, use_of
 from .matching import convert_key, earlier_unique_keys, matches, read_param, unique_key
+from .recorded_output import pack_recorded
 from .restores import decode_part
 from .splicing import VALUES
 
@@ -21,4 +22,5 @@ CODEC = Codec(
     CELERY_IDS,
     convert_key,
     MailCodec(use_of, convert),
+    pack_recorded,
 )

@@ -13,8 +13,11 @@ from collections.abc import Sequence
 
 from msgpack import packb, unpackb
 
-from ..core.limits import OUTPUT_MAX_COUNT
-from .output import Output, split_parts
+from ..core.limits import OUTPUT_MAX_BYTES, OUTPUT_MAX_COUNT
+from ..core.schema.continuations import continuation_of
+from ..core.schema.records import JobRecord
+from ..core.schema.values import JobInfo
+from .output import STORED_HEADER_BYTES, Output, pack_stored, split_parts, unpack_stored
 from .step_record import REWIND, CallId, CallKind, EntryOutcome, RecordEntry, read_entries
 
 _LAYOUT = CallId(CallKind.SLEEP, "(output)", b"", b"*", 0)
@@ -36,6 +39,19 @@ def recorded_output(checkpoint: bytes, generation: int) -> Output:
     except ValueError, TypeError:
         return Output(generation)
     return Output(generation, parts)
+
+
+def pack_recorded(record: JobRecord) -> bytes:
+    """Return the output in a job's checkpoint as an outcome stores it, or no bytes. Implements `Codec.pack_output`."""
+    output = recorded_output(record.checkpoint, continuation_of(record.header.carried).generation)
+    return pack_stored(output, OUTPUT_MAX_BYTES + STORED_HEADER_BYTES) if output.parts else b""
+
+
+def stored_output(info: JobInfo) -> Output:
+    """Return the output of a job that is not running, from a lookup with its steps and its output."""
+    if info.output:
+        return unpack_stored(info.output)
+    return recorded_output(info.checkpoint, continuation_of(info.carried).generation)
 
 
 def _apply_layout(layout: list[bytes | list[int]], earlier: list[bytes]) -> list[bytes]:

@@ -103,6 +103,7 @@ class ClusterChanges:
             self.parts.shards.drop_delayed()
             self.parts.ownership.relinquish(now_ms)
         log.release_all()
+        self.parts.watches.handle_shard_moved()
         for caller, job, cancel in waiters:
             self.parts.calls.reroute(caller, job, cancel, now_ms)
         if self.parts.shards.own.role is Role.SERVING:

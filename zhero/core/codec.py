@@ -106,6 +106,7 @@ class Codec:
         external_ids: Reads the ids by which shards index their jobs. Without it, a lookup of such an id scans all jobs.
         convert_key: Like `read_param`, for an encoded value that is already extracted.
         mail: Reads what the core must know about mailboxes.
+        pack_output: Returns the output that a job's step record contains, in its stored form, or no bytes.
     """
 
     calendar: NextCronTime
@@ -119,6 +120,7 @@ class Codec:
     external_ids: IdReader | None = None
     convert_key: Callable[[bytes, str, bytes | None], bytes] = lambda key, path, shape: key
     mail: MailCodec = _NO_MAIL_CODEC
+    pack_output: Callable[[JobRecord], bytes] = lambda record: b""
 
 
 NO_CODEC = Codec(

@@ -55,6 +55,7 @@ from .dispatch.primary.unique import UniqueUpkeep
 from .dispatch.schedules.scheduler import Scheduler
 from .dispatch.shard_moves import ShardMoves
 from .dispatch.waiters import Waiters
+from .dispatch.watches import Watches
 from .dispatch.worker.local_worker import LocalWorker
 from .dispatch.workflows.runner import WorkflowRunner
 from .draining.clients import ClientNotices
@@ -172,6 +173,7 @@ class Components:
         self.shards = LocalShards(
             ShardLog(Shard("own", self.members.local.incarnation, 1, self.limits, self.codec.external_ids))
         )
+        self.shards.own.pack_output = self.codec.pack_output
         self.replication = Replicator(
             self.members,
             self.shards,
@@ -386,12 +388,14 @@ class Components:
             admission,
         )
         self.witness = Witness(self.members, self.replicas, self.moves, self.journal, self.effects)
+        self.watches = Watches(self.shards, self.scheduler.next_occurrence, self.limits, self.effects)
         self.job_calls = JobCalls(
             self.members,
             self.shards,
             self.worker.start_gate,
             self.scheduler,
             self.waiters,
+            self.watches,
             self.placement.loss_detection,
             self.codec,
             self.limits,
@@ -522,6 +526,7 @@ class Components:
             self.membership.founding,
             self.shards,
             self.waiters,
+            self.watches,
             self.effects,
             handlers,
             self._local_calls,

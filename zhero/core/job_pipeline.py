@@ -15,6 +15,7 @@ class JobPipeline:
         self._parts = parts
         self._pending_work = parts.effects.pending_work
         self._pacing = parts.effects.pacing
+        self._watched = parts.shards.watched
 
     def process_pending(self, now_ms: int) -> None:
         """Run the steps in order. A step returns True if it may have created work for an earlier step."""
@@ -38,11 +39,14 @@ class JobPipeline:
             self._parts.worker.process_pending(self._parts.dispatcher.has_local_work)
         if self._parts.scheduler.skipped:
             self._notify_skipped()
+        if self._watched.touched:
+            self._parts.watches.process_pending()
 
     def _decide_pace(self, now_ms: int) -> bool:
         """Decide whether steady load postpones work (see `pacing.py`). Return whether to assign jobs now."""
         pacing = self._pacing
-        if pacing.has_waiters and not self._parts.waiters.by_job:
+        # A caller that follows a job also waits for its result, but a few milliseconds do not matter to it.
+        if pacing.has_waiters and len(self._parts.waiters.by_job) <= len(self._watched.seen):
             pacing.has_waiters = False
         pacing.has_postponed = not self._pending_work.cluster and pacing.is_steady(now_ms)
         return not pacing.has_postponed or pacing.is_dispatch_due(now_ms)

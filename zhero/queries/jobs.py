@@ -142,14 +142,18 @@ def require_all_histories(found: history_queries.Found, job_id: str) -> None:
         raise NotReached(f"cannot look up job {job_id} now: no history from {', '.join(found.silent)}") from None
 
 
-async def queued_view(
-    channel: Channel, job: JobId, names: dict[Incarnation, str] | None = None, *, with_steps: bool = False
-) -> JobView:
-    """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`.
+async def queued_view(channel: Channel, job: JobId, *, with_steps: bool = False) -> JobView:
+    """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`."""
+    info, view = await look_up_view(channel, FindJob(job, with_steps=with_steps), {})
+    if not info.checkpoint:
+        return view
+    read_steps = partial(steps_of, info, channel.time_of_day_ms())
+    is_long = len(info.checkpoint) > STEPS_ON_LOOP_MAX_BYTES
+    return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
 
-    A caller that polls passes the same `names` each time, so that the members are asked for their names only once.
-    """
-    call, names = FindJob(job, with_steps=with_steps), {} if names is None else names
+
+async def look_up_view(channel: Channel, call: FindJob, names: dict[Incarnation, str]) -> tuple[JobInfo, JobView]:
+    """Look up a job. A caller that follows it passes the same `names` each time, so that they are requested once."""
     found = await look_up(channel, call)
     info, silent, overdue = found.jobs[0], set(found.unreachable), set[JobId]()
     if info.node is not None and info.node not in names:
@@ -160,12 +164,7 @@ async def queued_view(
         # The member was removed while the queries waited for it, so the job has moved on.
         if info.node not in names:
             info = (await look_up(channel, call)).jobs[0]
-    view = replace(to_job_view(info, names), is_overdue=info.job in overdue, silent=tuple(sorted(silent)))
-    if not info.checkpoint:
-        return view
-    read_steps = partial(steps_of, info, channel.time_of_day_ms())
-    is_long = len(info.checkpoint) > STEPS_ON_LOOP_MAX_BYTES
-    return replace(view, steps=await in_thread("zhero-steps", read_steps) if is_long else read_steps())
+    return info, replace(to_job_view(info, names), is_overdue=info.job in overdue, silent=tuple(sorted(silent)))
 
 
 async def find_stack(channel: Channel, job_id: str) -> JobList:

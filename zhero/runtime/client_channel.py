@@ -579,6 +579,8 @@ class ClientChannel(Channel):
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
         if type(call) in _NEW_CALLS and (problem := lacking(_NEW_CALLS[type(call)], [self.welcome.member])):
             return Refused(Refusal.NOT_UPGRADED, problem)
+        if type(call) is AwaitResult and call.seen and (problem := lacking(Feature.WATCHES, [self.welcome.member])):
+            return Refused(Refusal.NOT_UPGRADED, problem)
         if (problem := lacking(Feature.TAGS, [self.welcome.member])) and needs_tags(call):
             return Refused(Refusal.NOT_UPGRADED, problem)
         self._last_ref = ref = self._last_ref + 1

@@ -247,12 +247,12 @@ class _Step:
             await run.begin()
             with run.state.busy():
                 await run.timeouts.enforce()
-                step_try = StepTry()
+                step_try, saved_count = StepTry(), len(call.saved)
                 try:
                     if (error := await self._try(run, call, step_try, args, kwargs)) is not None:
                         return error
                 finally:
-                    withdraw_parts(run.state.running, step_try)
+                    withdraw_parts(run.state.running, step_try, is_last=len(call.saved) == saved_count)
             # To wait for another branch's step would let its outcome overtake this one.
             if run.state.settings.replays and not (run.state.is_cancelled or run.state.busy_count):
                 await run.waits.restart("replaying its steps")

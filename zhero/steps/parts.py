@@ -16,10 +16,10 @@ def keep_parts(running: RunningJob, step_try: StepTry, entry: RecordEntry) -> Re
     return entry._replace(parts=parts, has_lost_parts=has_lost_parts)
 
 
-def withdraw_parts(running: RunningJob, step_try: StepTry) -> None:
-    """Remove the parts of a try that has ended, unless `keep_parts` has taken them."""
+def withdraw_parts(running: RunningJob, step_try: StepTry, *, is_last: bool) -> None:
+    """Remove the parts of a try that has ended, unless `keep_parts` has taken them. `is_last`: no retry follows."""
     if not step_try.is_over and step_try.first_position is not None:
-        running.open_output().withdraw(step_try)
+        running.open_output().withdraw(step_try, is_last=is_last)
         _notify(running)
     step_try.is_over = True
 

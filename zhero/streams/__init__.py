@@ -14,6 +14,6 @@
 The output of a job is in one of three places, and a cursor is valid in all of them:
 
     running job     the worker's memory    `runtime/execution/output.py` and `output_server.py`
-    waiting job     its step record        `steps/parts.py` and `codec/recorded_output.py`
-    finished job    its result             `core/schema/stored_output.py`
+    suspended job   its step record        `steps/parts.py` and `codec/recorded_output.py`
+    any other job   its last outcome       `core/schema/stored_output.py` and `core/dispatch/kept_output.py`
 """

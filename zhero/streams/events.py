@@ -154,8 +154,7 @@ async def _output_events(batches: Batches) -> Events:
     try:
         async with aclosing(batches):
             async for parts in batches:
-                if parts:
-                    yield "".join(map(_format_part, parts))
+                yield "".join(map(_format_part, parts))
     except JobFailed as error:  # Its text can be confidential.
         state = state_after(error)
     except OutputTruncated:

@@ -1,11 +1,13 @@
 """The long polls with which readers get the output of running jobs.
 
 The readers on one event loop share their polls, so a round of 100 streams from one worker costs one request.
+The readers for which a reply had no news continue in a request of their own, so a busy job does not repeat theirs.
 """
 
 import asyncio
 from contextvars import Context
 from functools import partial
+from typing import NamedTuple
 
 from ..channel import Channel
 from ..codec.output_polls import POLL_MAX_COUNT, News, Poll, Want, pack_poll, unpack_news
@@ -15,31 +17,31 @@ from ..errors import NotReached
 
 GATHER_S = 0.002
 """How long a request waits for the other readers, which have got their last parts in the same reply."""
-QUIET_S = 1.0
-"""The time without news after which a reader gets None, so that it can check the job and its own caller."""
 
 _ABSENT = News(0, is_absent=True)
 
 
-class _Waiter:
-    __slots__ = ("future", "since", "want")
-
-    def __init__(self, want: Want, loop: asyncio.AbstractEventLoop) -> None:
-        self.want = want
-        self.future: asyncio.Future[News | None] = loop.create_future()
-        self.since = loop.time()
+class _Waiter(NamedTuple):
+    want: Want
+    future: asyncio.Future[News]
 
 
-_Key = tuple[asyncio.AbstractEventLoop, Channel, Incarnation]
+class _Key(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    channel: Channel
+    worker: Incarnation
+    is_quiet: bool = False
+
+
 _unsent: dict[_Key, list[_Waiter]] = {}
 """The readers that wait for the next request to a worker. Only the thread of its event loop uses a key."""
 _requests: set[asyncio.Task[None]] = set()
 
 
-async def await_news(channel: Channel, worker: Incarnation, want: Want) -> News | None:
-    """Wait for a worker's news, or return None after a quiet time. A worker that does not reply counts as absent."""
+async def await_news(channel: Channel, worker: Incarnation, want: Want) -> News:
+    """Wait for a worker's news. A worker that does not reply counts as absent."""
     loop = asyncio.get_running_loop()
-    _add((loop, channel, worker), [waiter := _Waiter(want, loop)])
+    _add(_Key(loop, channel, worker), [waiter := _Waiter(want, loop.create_future())])
     return await waiter.future
 
 
@@ -72,7 +74,6 @@ def _on_request_done(key: _Key, waiters: list[_Waiter], task: asyncio.Task[None]
 
 
 async def _poll(key: _Key) -> None:
-    loop, channel, worker = key
     await asyncio.sleep(GATHER_S)
     waiters = [waiter for waiter in _unsent.pop(key) if not waiter.future.done()]
     if len(waiters) > POLL_MAX_COUNT:
@@ -80,19 +81,19 @@ async def _poll(key: _Key) -> None:
         del waiters[POLL_MAX_COUNT:]
     if not waiters:
         return
-    replies = await _ask(channel, worker, Poll([waiter.want for waiter in waiters]))
+    replies = await _ask(key.channel, key.worker, Poll([waiter.want for waiter in waiters]))
     found = {news.index: news for reply in replies for news in reply}
     remaining: list[_Waiter] = []
     for index, waiter in enumerate(waiters):
         if waiter.future.done():
             continue
         news = found.get(index) if replies else _ABSENT
-        if news is not None or loop.time() - waiter.since >= QUIET_S:
+        if news is not None:
             waiter.future.set_result(news)
         else:
             remaining.append(waiter)
     if remaining:
-        _add(key, remaining)
+        _add(key._replace(is_quiet=True), remaining)
 
 
 async def _ask(channel: Channel, member: Incarnation | None, poll: Poll) -> list[list[News]]:

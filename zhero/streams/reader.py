@@ -12,14 +12,16 @@ from typing import NamedTuple
 from ..channel import Channel, error_for
 from ..codec.output import Batch, Cursor, Output, parse_cursor, unpack_stored
 from ..codec.output_polls import News, Want
-from ..codec.recorded_output import recorded_output
+from ..codec.recorded_output import stored_output
 from ..codec.values import decode
+from ..core.rules.search import is_suspension
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import JobId
 from ..core.schema.members import Incarnation
 from ..core.schema.requests import AwaitResult, FindJob, JobResult, Refused
 from ..core.schema.values import JobInfo, JobState, Status
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, OutputTruncated, ParamsInvalid
+from ..queries.changes import Changes
 from ..queries.jobs import check_job_id, look_up, with_job_id
 from ..queries.outboxed_jobs import await_relay
 from ..views.outboxes import RELAY_WAIT_S
@@ -27,15 +29,16 @@ from ..views.outcomes import error_from_outcome
 from .part import Part
 from .polling import await_news, find_news
 
-LOOKUP_MIN_S, LOOKUP_MAX_S = 0.01, 0.25
-"""The range of the interval at which a reader looks up a job that is not running. The interval doubles each time."""
+LOOKUP_INTERVAL_S = 0.01
+"""The shortest time between two lookups of a reader."""
 BATCH_MAX_BYTES = 16 * 1024
 """The size of the stored parts that are decoded before other coroutines run."""
 GENERATIONS_MAX_COUNT = 16
 """The number of ended generations that a reader still fetches. One that is further behind skips to the current one."""
+_WORKER_DIED = (Status.LOST, Status.CRASHED)
 
 Batches = AsyncGenerator[list[Part]]
-"""The parts of a stream, as they arrive. An empty list means that the reader has all parts so far, and waits."""
+"""The parts of a stream, as they arrive. No list is empty."""
 
 
 class Target(NamedTuple):
@@ -99,21 +102,18 @@ class _Reader:
         self._generation: int | None = None  # that of the parts that the reader has got last
         self._last_news: News | None = None  # set if the parts that the reader has got last have ended their run
         self._shown_record: tuple[int, int, JobState] | None = None
-        self._pause_s = LOOKUP_MIN_S
 
     async def read(self) -> Batches:
         # The wait begins now, because a result with a short `result_ttl` would be gone at the next lookup.
         ended = asyncio.ensure_future(self._await_result())
+        changes = Changes(self._channel, self._target.job, ended, LOOKUP_INTERVAL_S)
         try:
             while not ended.done():
                 if (info := await self._look_up()) is not None and not ended.done():
                     async for parts in self._read_unfinished(info, ended):
                         yield parts
-                if not ended.done():
-                    if self._pause_s > LOOKUP_MIN_S:  # Otherwise the job has probably just ended or moved on.
-                        yield []
-                    await asyncio.wait([ended], timeout=self._pause_s)
-                    self._pause_s = min(2 * self._pause_s, LOOKUP_MAX_S)
+                # If a run has ended, its report is on the way. But its worker may also have failed to reply.
+                await changes.wait(None if info is None or info.state is JobState.RUNNING else info)
             async for parts in self._read_finished(ended.result()):
                 yield parts
         finally:
@@ -124,9 +124,10 @@ class _Reader:
         async with self._channel.waiting():
             return await self._channel.request(AwaitResult(self._target.job), JobResult)
 
-    async def _look_up(self, *, with_steps: bool = False) -> JobInfo | None:
+    async def _look_up(self, *, with_output: bool = False) -> JobInfo | None:
+        call = FindJob(self._target.job, with_steps=with_output, with_output=with_output)
         try:
-            return (await look_up(self._channel, FindJob(self._target.job, with_steps=with_steps), 0)).jobs[0]
+            return (await look_up(self._channel, call, 0)).jobs[0]
         except JobNotFound, NotReached:  # The job has just finished, or is moving to another node.
             return None
 
@@ -143,22 +144,14 @@ class _Reader:
 
     async def _read_run(self, worker: Incarnation, generation: int, ended: asyncio.Future[JobResult]) -> Batches:
         """Follow a run until it ends, or its worker stops replying."""
-        is_first = True
         while not ended.done():
             news = await await_news(self._channel, worker, Want(self._target.job, generation, *self._cursor))
-            if news is None:
-                yield []
-                continue
             if news.is_absent:
                 return
-            parts = self._take_news(news, generation)
-            if parts or not (is_first and news.ending):  # A report can wait on its worker, as during an upgrade.
-                self._pause_s = LOOKUP_MIN_S
-            if parts:
+            if parts := self._take_news(news, generation):
                 yield parts
             if news.ending:
                 return
-            is_first = False
 
     async def _read_ended_runs(self, before: int | None) -> Batches:
         """Fetch the last parts of the generations that have ended since the reader's, while their workers have them."""
@@ -183,12 +176,14 @@ class _Reader:
         state = _generation_of(info), info.attempt, info.state
         if state == self._shown_record:
             return
-        if (with_steps := await self._look_up(with_steps=True)) is None:
+        found = await self._look_up(with_output=True)
+        if found is None or (_generation_of(found), found.attempt, found.state) != state:
             return
-        if (_generation_of(with_steps), with_steps.attempt, with_steps.state) == state:
-            self._shown_record = state
-            async for parts in self._read_stored(recorded_output(with_steps.checkpoint, state[0])):
-                yield parts
+        self._shown_record = state
+        is_suspended = found.outcome is not None and is_suspension(found.outcome.failure)
+        is_whole = is_suspended or bool(found.output) or self._generation not in (None, state[0])
+        async for parts in self._read_stored(stored_output(found), is_whole=is_whole):
+            yield parts
 
     async def _read_finished(self, result: JobResult) -> Batches:
         outcome, target = result.outcome, self._target
@@ -196,8 +191,9 @@ class _Reader:
             return
         has_succeeded, is_truncated = outcome.status is Status.SUCCEEDED, False
         output = unpack_stored(result.output) if result.output else None
-        if not has_succeeded and (info := await self._look_up(with_steps=True)) is not None:
-            output = recorded_output(info.checkpoint, _generation_of(info))
+        is_whole = output is not None or outcome.status not in _WORKER_DIED
+        if output is None and not has_succeeded and (info := await self._look_up(with_output=True)) is not None:
+            output = stored_output(info)
         if output is not None:
             async for parts in self._read_ended_runs(before=output.generation):
                 yield parts
@@ -212,7 +208,7 @@ class _Reader:
                 output = Output()
         if output is not None:
             is_truncated = output.is_truncated
-            async for parts in self._read_stored(output):
+            async for parts in self._read_stored(output, is_whole=is_whole):
                 yield parts
         if not has_succeeded or outcome.failure is not None:
             raise error_from_outcome(outcome, target.id, target.label)
@@ -227,10 +223,13 @@ class _Reader:
         """Whether the reader has the whole output of a run that has returned."""
         return self._last_news is not None and self._last_news.ending == "returned"
 
-    async def _read_stored(self, output: Output) -> Batches:
+    async def _read_stored(self, output: Output, *, is_whole: bool) -> Batches:
+        """Read stored output. Unless it is the last run's whole output, the reader keeps what only it has got."""
         self._generation, self._last_news = output.generation, None
         while True:
             batch = output.read(self._cursor, BATCH_MAX_BYTES)
+            if batch.is_reset and not is_whole:
+                return
             if parts := self._take(batch):
                 yield parts
             if not batch.has_more:

@@ -3,7 +3,7 @@
 from ..channel import Channel
 from ..codec.output import first_cursor, unpack_stored
 from ..codec.output_polls import Want
-from ..codec.recorded_output import recorded_output
+from ..codec.recorded_output import stored_output
 from ..core.limits import OUTPUT_MAX_COUNT
 from ..core.schema.continuations import continuation_of
 from ..core.schema.ids import JobId
@@ -24,7 +24,7 @@ async def current_parts(channel: Channel, job_id: str) -> list[bytes]:
 
 async def _parts_of(channel: Channel, job: JobId) -> list[bytes]:
     try:
-        info = (await look_up(channel, FindJob(job, with_steps=True))).jobs[0]
+        info = (await look_up(channel, FindJob(job, with_steps=True, with_output=True))).jobs[0]
     except NO_MEMBER_HAS_JOB:
         info = None
     if info is not None and info.state is not JobState.COMPLETED:
@@ -48,4 +48,4 @@ async def _unfinished_parts(channel: Channel, info: JobInfo) -> list[bytes]:
             return parts
         for part in batch.parts:
             cursor = cursor.after(part)
-    return recorded_output(info.checkpoint, generation).parts
+    return stored_output(info).parts

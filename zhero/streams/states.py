@@ -8,12 +8,14 @@ from typing import Any
 from ..channel import Channel
 from ..core.schema.ids import JobId
 from ..core.schema.members import Incarnation
+from ..core.schema.requests import FindJob
 from ..errors import JobNotFound, NotReached
-from ..queries.jobs import queued_view
+from ..queries.changes import Changes
+from ..queries.jobs import look_up_view
 from ..views.models import JobView
 
-POLL_S = 0.3
-"""The interval at which the job is looked up."""
+INTERVAL_S = 0.1
+"""The shortest time between two views."""
 
 
 async def each_view(channel: Channel, job: JobId, ended: asyncio.Future[Any]) -> AsyncGenerator[JobView]:
@@ -24,11 +26,12 @@ async def each_view(channel: Channel, job: JobId, ended: asyncio.Future[Any]) ->
     """
     previous: JobView | None = None
     names: dict[Incarnation, str] = {}
+    changes = Changes(channel, job, ended, INTERVAL_S)
     while not ended.done():
-        view = previous
+        info, view = None, previous
         with suppress(JobNotFound, NotReached):  # The job is just finishing, or is moving to another node.
-            view = await queued_view(channel, job, names)
+            info, view = await look_up_view(channel, FindJob(job), names)
         if view != previous and view is not None and view.state != "dead" and not ended.done():
             yield view
         previous = view
-        await asyncio.wait([ended], timeout=POLL_S)
+        await changes.wait(info)

@@ -184,9 +184,9 @@ class Job(Generic[R_co]):
     async def follow(self) -> AsyncGenerator[JobView]:
         """Yield a snapshot of the job now and after each change. The last snapshot shows how the job finished.
 
-        The job is polled a few times per second, so a state that lasts only briefly may be missed. In the last
-        snapshot, `state` is "dead" if the job has failed for good. Otherwise it equals `status`, such as "succeeded" or
-        "cancelled". Call `result` afterwards to get the job's result.
+        At most ten snapshots follow in a second, so a state that lasts only briefly may be missed. A change of only
+        `reason` yields none. In the last snapshot, `state` is "dead" if the job has failed for good. Otherwise it
+        equals `status`, such as "succeeded" or "cancelled". Call `result` afterwards to get the job's result.
 
         Example:
             ```python

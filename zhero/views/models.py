@@ -140,7 +140,7 @@ class JobView:
         error: The error type and message of the last finished run.
         traceback: The traceback of that error, from the process that ran the job.
         ended_at: The time at which the last run finished. Set only if the job has finished.
-        progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
+        progress: The progress that a running or suspended job reported with `zhero.current().progress(...)`, or None.
         waits_for: The task names of the workflow steps that this job waits for. If the job is a step, up to three of
             its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
         queue_name: The name of the job's named queue.

@@ -743,10 +743,10 @@ def test_id_range_beyond_128_bits_is_rejected() -> None:
 def test_value_shared_by_all_rows_of_a_table_is_encoded_only_once() -> None:
     reports = [RunReport(JobId(index), 1, Disposition.DONE, OUTCOME) for index in range(1, 31)]
     table = row_of(Frame(ME, PEER, [RunsFinished(SHARD_ID, reports, None)]))[3][0][2]
-    assert [len(column) for column in table[1:]] == [1, 1, 1, 1, 1, 1]
+    assert [len(column) for column in table[1:]] == [1] * 7
     reports[7].attempt = 2
     frame = Frame(ME, PEER, [RunsFinished(SHARD_ID, reports, None)])
-    assert [len(column) for column in row_of(frame)[3][0][2][1:]] == [30, 1, 1, 1, 1, 1]
+    assert [len(column) for column in row_of(frame)[3][0][2][1:]] == [30] + [1] * 6
     assert wire.decode(wire.encode(frame, TAG), TAG) == frame
 
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..dispatch.waiters import Waiters
+from ..dispatch.watches import Watches
 from ..effect_buffer import EffectBuffer
 from ..membership.founding import Founding
 from ..membership.member_list import MemberList
@@ -65,6 +66,7 @@ class Calls:
         founding: Founding,
         shards: LocalShards,
         waiters: Waiters,
+        watches: Watches,
         effects: EffectBuffer,
         handlers: CallHandlers,
         local: LocalCalls,
@@ -78,6 +80,7 @@ class Calls:
         self._founding = founding
         self._shards = shards
         self._waiters = waiters
+        self._watches = watches
         self._effects = effects
         self._handlers = handlers
         self._local = local
@@ -95,7 +98,7 @@ class Calls:
             RescheduleJob: handlers.jobs.route_reschedule,
             RetryFailedJob: handlers.jobs.route,
             DiscardFailedJob: handlers.jobs.route,
-            AwaitResult: handlers.jobs.route,
+            AwaitResult: handlers.jobs.route_await,
             SaveCheckpoint: handlers.jobs.route,
             **dict.fromkeys((SendMail, ReadMail, TendChildren), self._route_mail),
             StopTask: self._route_to_owner,
@@ -179,6 +182,7 @@ class Calls:
         """
         self._deferred.abandon(caller)
         self._waiters.remove(caller)
+        self._watches.remove(caller)
         self._routing.abandon(caller)
         self._handlers.mail.abandon(caller)
         self._handlers.cluster.gather.abandon_lookups(caller)
@@ -235,6 +239,7 @@ class Calls:
         """
         self._replies.forget_member(incarnation)
         self._waiters.forget_member(incarnation)
+        self._watches.forget_member(incarnation)
         self._routing.handle_member_removed(incarnation, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:

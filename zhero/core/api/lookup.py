@@ -15,6 +15,7 @@ from ..runtime_probes import RuntimeProbes
 from ..schema.ids import JobId, keyed_id
 from ..schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
 from ..schema.stored_as_jobs import SCHEDULE_TASK
+from ..schema.stored_output import split_output
 from ..schema.values import STEP_RECORD_PREFIXES, JobInfo
 from ..schema.waits import Wait
 from .absence import HAS_FINISHED
@@ -58,7 +59,7 @@ class JobLookup:
         if call.key:
             return self._find_by_key(call.key)
         # The next run of a periodic task is not stored in any shard yet.
-        info = self._scheduler.next_occurrence(call.job) or self._find(call.job, call.with_steps)
+        info = self._scheduler.next_occurrence(call.job) or self._find(call)
         stack = self._probes.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             if self._has_finished(call.job):
@@ -72,14 +73,14 @@ class JobLookup:
         shards = [log.shard for log in self._shards if log.role is Role.SERVING]
         return any(shard.results.outcome(shard.resolve(job)) or job in shard.steps.completed for shard in shards)
 
-    def _find(self, job: JobId, with_steps: bool = False) -> JobInfo | None:
-        explain = self._new_explainer().explain
+    def _find(self, call: FindJob) -> JobInfo | None:
+        job, explain = call.job, self._new_explainer().explain
         for log in self._shards:
             shard, target = log.shard, log.shard.resolve(job)
             if target in shard and job not in shard.steps.completed:
-                return _describe(shard, target, explain(shard, target), with_steps)
+                return _describe(shard, target, explain(shard, target), call)
         orphan = next((shard for shard in self._reported.orphaned() if job in shard), None)
-        return None if orphan is None else _describe(orphan, job, explain(orphan, job), with_steps)
+        return None if orphan is None else _describe(orphan, job, explain(orphan, job), call)
 
     def _find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
@@ -94,7 +95,7 @@ class JobLookup:
             job = keyed_id(task, key)
             for shard in shards:
                 job = shard.latest_with_id(job)
-            info = self._find(job)
+            info = self._find(FindJob(job))
             finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
             if finished_in is not None:
                 info = finished_info(job, task, key, finished_in)
@@ -124,8 +125,11 @@ class JobLookup:
         return ((replace(page, unreachable=names), more) for page, more in pages) if names else pages
 
 
-def _describe(shard: Shard, job: JobId, wait: Wait | None, with_steps: bool) -> JobInfo | None:
+def _describe(shard: Shard, job: JobId, wait: Wait | None, call: FindJob) -> JobInfo | None:
     info, record = shard.info(job, wait), shard.jobs.record(job) or shard.dead.get(job)
-    if info is None or record is None or not (with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIXES)):
+    if info is None or record is None:
         return info
-    return replace(info, checkpoint=record.checkpoint)
+    if call.with_output and record.outcome is not None and (output := split_output(record.outcome)[1]):
+        return replace(info, output=output)
+    has_steps = call.with_steps and record.checkpoint.startswith(STEP_RECORD_PREFIXES)
+    return replace(info, checkpoint=record.checkpoint) if has_steps else info

@@ -19,6 +19,7 @@ from ..schema.idempotency import salt_of, salted
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord, failure_of
+from ..schema.stored_output import without_output
 from ..schema.tags import labels_of
 from ..schema.values import (
     EXPIRED,
@@ -33,6 +34,7 @@ from ..schema.values import (
 )
 from ..schema.versions import NO_VERSION
 from .cleanups import cleanup_jobs
+from .kept_output import with_last_output, within_max_bytes
 from .remains import append_with, parcels_at_end
 
 SHORT_MESSAGE_MAX_LENGTH = 200
@@ -59,10 +61,14 @@ def append_final(log: ShardLog, entry: MarkedFailed | Done, last_run: Outcome | 
         return
     done: dict[JobId, Outcome] = {}
     for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
-        if (failure := _as_failure(log.shard.jobs.record(job), outcome)) is None:
-            done[job] = outcome
+        record = log.shard.jobs.record(job)
+        failure = _as_failure(record, outcome)
+        # A failed job keeps its step record, and the last run of a lost job has replaced the earlier output.
+        kept = with_last_output(log, record, failure or outcome, last_run) if outcome.is_abandoned else None
+        if failure is None:
+            done[job] = kept or outcome
         else:
-            _mark_failed(log, MarkedFailed(job, failure, entry.at_ms))
+            _mark_failed(log, MarkedFailed(job, kept or failure, entry.at_ms))
     if done:
         _append_with_handlers(log, replace(entry, jobs=list(done), outcomes=list(done.values())), last_run)
 
@@ -93,7 +99,8 @@ def _mark_failed(log: ShardLog, entry: MarkedFailed) -> None:
     record = log.shard.jobs.record_of(entry.job)
     # Only an assigned job can become a failed job, so the primary first assigns the job to itself.
     if record.worker is None:
-        if (failed := last_failure(record)) is not None and entry.outcome in (failed, expired_retry(failed)):
+        failed = last_failure(record)
+        if failed is not None and without_output(entry.outcome) in (without_output(failed), expired_retry(failed)):
             entry = replace(entry, tries=record.tries)
         is_last_run = entry.outcome.status in _RUN_FAILURES
         log.append(Adopted([entry.job], [record.attempt + (not is_last_run)], log.primary))
@@ -114,6 +121,7 @@ def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done, last_run: O
 
 def _within_max_bytes(log: ShardLog, entry: MarkedFailed) -> MarkedFailed:
     """Shorten the error if the shard is full. Admission has counted the arguments of a job, but not its error."""
+    entry = replace(entry, outcome=within_max_bytes(log, entry.outcome))
     failure = entry.outcome.failure
     if failure is None or not failure.traceback or log.shard.kept_bytes < log.shard.limits.jobs_max_bytes:
         return entry

@@ -8,7 +8,7 @@ changes it (copy-on-write).
 Memory use is bounded by the jobs of the shard plus the jobs in the entries that are appended during the snapshot.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from ..schema.entries import (
@@ -44,6 +44,33 @@ from .snapshot import BATCH_COUNT, ChunkBuilder, add_job, export_results, export
 
 CHUNKS_MAX_COUNT = 1_000
 """How many chunks of late jobs a shard collects for one export. If there are more, the export starts again."""
+
+
+def jobs_changed_by(entry: Entry) -> Sequence[JobId] | None:
+    """Return the existing jobs that an entry changes, or None if it may change all of them."""
+    if isinstance(entry, Put | ScheduleAdvanced | ScheduleSet | ScheduleStopped):
+        return ()
+    if isinstance(entry, Imported):
+        return [item.job for item in entry.chunk.progress]
+    if isinstance(entry, Done):
+        return [*entry.jobs, *[job for pair in entry.successors for job in pair]]
+    if isinstance(entry, PrimaryRejoined | WorkerRejoined):
+        return None
+    if isinstance(
+        entry,
+        Replaced
+        | RetryAt
+        | StepCompleted
+        | MarkedFailed
+        | CancelRequested
+        | Revived
+        | FailedJobRemoved
+        | CheckpointSaved
+        | Delivered
+        | BroadcastStarted,
+    ):
+        return [entry.job]
+    return entry.jobs
 
 
 class Snapshot:
@@ -83,27 +110,10 @@ class Snapshot:
             self._mark_new([entry.job])
         elif isinstance(entry, Imported):
             self._mark_new(entry.chunk.jobs)
-            self._preserve([item.job for item in entry.chunk.progress])
-        elif isinstance(entry, Done):
-            self._preserve([*entry.jobs, *[job for pair in entry.successors for job in pair]])
-        elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
+        if (changed := jobs_changed_by(entry)) is None:
             self.is_invalid = True
-        elif isinstance(
-            entry,
-            Replaced
-            | RetryAt
-            | StepCompleted
-            | MarkedFailed
-            | CancelRequested
-            | Revived
-            | FailedJobRemoved
-            | CheckpointSaved
-            | Delivered
-            | BroadcastStarted,
-        ):
-            self._preserve([entry.job])
-        elif not isinstance(entry, ScheduleSet | ScheduleStopped):
-            self._preserve(entry.jobs)
+        else:
+            self._preserve(changed)
 
     def _mark_new(self, jobs: list[JobId]) -> None:
         """Record that these jobs were added after the snapshot began. The snapshot ignores changes to such jobs."""

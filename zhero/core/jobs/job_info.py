@@ -27,6 +27,8 @@ def describe(
     job, header, outcome = record.job, record.header, record.outcome
     waits_for: tuple[str, ...] = ()
     parent, progress = record.parent, jobs.progress.get(job)
+    if record.progress is not None and (progress is None or not progress.has_progress):
+        progress = replace(record.progress, wait=None if progress is None else progress.wait)
     if header.step is not None:
         outcome = jobs.step_outcome(job) or outcome
         waits_for = steps.awaited_tasks(record, jobs.stored_records)
@@ -34,7 +36,7 @@ def describe(
             parent = header.step.flow
         else:
             progress, outcome = steps.progress(job), _hide_step_error(outcome, jobs, policies)
-    if outcome is not None and outcome.result:  # That of a suspended run only describes what the job waits for.
+    if outcome is not None and outcome.result:  # Of an unfinished job, that is its output or what it waits for.
         outcome = replace(outcome, result=b"")
     return JobInfo(
         job=job,

@@ -37,6 +37,7 @@ class Feature(Enum):
     RESCHEDULING = "a change of a job's time or priority"
     STEP_RECORDS = "version 2 of the step record"
     TAGS = "a tag, or a filter by tags or by exact arguments"
+    WATCHES = "a wait for the next change of a job"
     WITNESSES = "a backup that stores the records of an intake"
 
 

@@ -351,7 +351,8 @@ def is_valid_entry(entry: Entry) -> bool:
         case Revived():
             return entry.log_id >= 0 and len(entry.checkpoint or b"") <= STEP_RECORD_MAX_BYTES
         case RetryAt():
-            return 0 < entry.due_at_ms <= NUMBER_MAX and _are_valid_limiter_states(entry.limiter_states)
+            is_valid = entry.progress is None or is_valid_progress(entry.progress)
+            return is_valid and 0 < entry.due_at_ms <= NUMBER_MAX and _are_valid_limiter_states(entry.limiter_states)
         case ScheduleAdvanced():
             return are_valid_numbers(entry.number, entry.at_ms, entry.due_at_ms) and is_valid_header(entry.header)
         case ScheduleSet():

@@ -2,7 +2,8 @@
 
     RESULT_WITH_OUTPUT_PREFIX, the length of the output in 4 bytes, the output, the encoded return value
 
-The result of any other job is only the encoded return value. `codec/output.py` defines the bytes of the output.
+A run that has not succeeded has no return value. The result of a job without output is only the encoded return value.
+`codec/output.py` defines the bytes of the output.
 """
 
 from .values import Outcome

@@ -1,6 +1,7 @@
 """The output of one run, in the memory of the process that runs the job."""
 
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -52,6 +53,8 @@ class RunOutput:
         self._owners: list[StepTry | None] = []  # for each part
         self._size_bytes = 0
         self._truncated_by: set[StepTry | None] = set()  # the unfinished tries that have lost a part, or None
+        self._withdrawn = deque[tuple[int, bytes]]()  # the position and the parts of each step's last, failed try
+        self._withdrawn_bytes = 0
         self._recorded: Output | None = None
         self._is_replaying = bool(run.checkpoint)
         self._sent_count = 0  # the first parts that `take_change` has returned, and that have not changed since
@@ -83,8 +86,8 @@ class RunOutput:
             pairs = zip(self._own.parts[first:], self._owners[first:], strict=True)
             return b"".join([part for part, owner in pairs if owner is step]), is_truncated
 
-    def withdraw(self, step: StepTry) -> None:
-        """End a try that has failed, and remove its parts."""
+    def withdraw(self, step: StepTry, *, is_last: bool) -> None:
+        """End a try that has failed, and remove its parts. Those of a step's last try return if the run fails too."""
         with self._lock:
             step.is_over = True
             self._truncated_by.discard(step)
@@ -93,6 +96,8 @@ class RunOutput:
             first = self._owners.index(step)
             later = [*zip(self._own.parts[first:], self._owners[first:], strict=True)]
             self._cut(first)
+            if is_last:
+                self._keep_withdrawn(first, b"".join([part for part, owner in later if owner is step]))
             for part, owner in later:
                 if owner is step:
                     continue
@@ -103,6 +108,26 @@ class RunOutput:
                 if owner is not None and owner.first_position is not None:
                     owner.first_position = min(owner.first_position, first)
 
+    def _keep_withdrawn(self, position: int, parts: bytes) -> None:
+        self._withdrawn.append((position, parts))
+        self._withdrawn_bytes += len(parts)
+        while self._withdrawn_bytes > OUTPUT_MAX_BYTES:
+            self._withdrawn_bytes -= len(self._withdrawn.popleft()[1])
+
+    def restore_last_tries(self) -> None:
+        """Put back the parts of the steps that have failed or were cancelled. Call this if the run has ended so too."""
+        with self._lock:
+            if not self._withdrawn:
+                return
+            parts, is_truncated = [*self._own.parts], bool(self._truncated_by)
+            while self._withdrawn:
+                position, data = self._withdrawn.pop()
+                parts[position:position] = split_parts(data)
+            self._withdrawn_bytes = 0
+            self._cut(0)
+            self._truncated_by.clear()
+            self.add(parts, is_truncated=is_truncated)
+
     def _cut(self, count: int) -> None:
         self._size_bytes -= sum(map(len, self._own.parts[count:]))
         self._own.cut(count)
@@ -112,6 +137,12 @@ class RunOutput:
     def snapshot(self) -> Output:
         with self._lock:
             return Output(self.generation, self._own.parts, bool(self._truncated_by))
+
+    def last_visible(self) -> Output:
+        """Return what readers keep of a run that has not succeeded. It may have ended during its replay."""
+        with self._lock:
+            self.restore_last_tries()
+            return Output(self.generation, self._visible().parts, bool(self._truncated_by))
 
     def read(self, after: Cursor, max_bytes: int) -> Batch:
         """Return the next parts for a reader."""

@@ -4,6 +4,7 @@ A worker keeps no state for a reader beyond its current poll, so a reader that i
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -13,16 +14,20 @@ from ...codec.output import STORED_HEADER_BYTES, Cursor, Output, pack_stored
 from ...codec.output_polls import News, Poll, Want, pack_news, unpack_poll
 from ...concurrency.background import call_on_loop
 from ...core.limits import INLINE_MAX_BYTES, LARGE_BYTES, MIB
+from ...core.rules.search import is_suspension
 from ...core.schema.continuations import FRESH_START_PREFIX
 from ...core.schema.ids import JobId
 from ...core.schema.stored_output import HEADER_BYTES, with_output
-from ...core.schema.values import RunReport, Status
+from ...core.schema.values import Outcome, RunReport, Status
 from .context import RunningJob
 
 BATCH_INTERVAL_S = 0.02
 """The minimum time between two rounds of replies. The parts that jobs emit meanwhile share a reply."""
-POLL_WAIT_S = 1.0
-"""How long a poll waits for news. The reader's node waits at least 4 seconds for the reply."""
+POLL_PERIOD_S, POLL_WAIT_MIN_S = 2.0, 0.5
+"""All polls without news end together, once in each period, so that their readers share the next request.
+
+The reader's node waits at least 4 seconds for the reply.
+"""
 POLLS_MAX_COUNT = 10_000
 """The number of waiting polls. A further poll gets its reply at once."""
 REPLY_MAX_BYTES = 256 * 1024
@@ -38,6 +43,7 @@ _PART_OVERHEAD_BYTES = 100
 
 class _WaitingPoll(NamedTuple):
     poll: Poll
+    jobs: frozenset[JobId]
     reply: Callable[[bytes], None]
     until: float
 
@@ -82,8 +88,9 @@ class OutputServer:
         if not (poll.may_wait and len(self._polls) < POLLS_MAX_COUNT):
             self._loop.call_soon(lambda: reply(pack_news(self._collect(poll, None))))
             return
-        self._polls.append(_WaitingPoll(poll, reply, time.monotonic() + POLL_WAIT_S))
-        jobs = [want.job for want in poll.wants]
+        jobs = frozenset([want.job for want in poll.wants])
+        until = math.ceil((time.monotonic() + POLL_WAIT_MIN_S) / POLL_PERIOD_S) * POLL_PERIOD_S
+        self._polls.append(_WaitingPoll(poll, jobs, reply, until))
         self._watched.update(jobs)
         self._changed.update(jobs)
         self._schedule_round()
@@ -97,27 +104,31 @@ class OutputServer:
                 call_on_loop(self._loop, self._schedule_round)
 
     def end(self, running: RunningJob, report: RunReport) -> RunReport:
-        """Take the output of a run that has ended. Return its report, with the output if the job has succeeded."""
+        """Take the output of a run that has ended, and return its report with that output."""
         self.notify(running)
-        output = running.open_output().snapshot()
-        is_empty = not (output.parts or output.is_truncated)
-        if report.outcome.result.startswith(FRESH_START_PREFIX) and not is_empty:
-            self._keep_ended(report.job, output, "continued")
-        if report.outcome.status is not Status.SUCCEEDED or is_empty:
+        outcome = report.outcome
+        if outcome.result.startswith(FRESH_START_PREFIX) or outcome.status is Status.SUCCEEDED:
+            output = running.open_output().snapshot()
+            if not (output.parts or output.is_truncated):
+                return report
+            self._keep_ended(report.job, output, "returned" if outcome.status is Status.SUCCEEDED else "continued")
+            if outcome.status is not Status.SUCCEEDED:
+                return report
+        elif outcome.result or is_suspension(outcome.failure):  # The step record has the output.
             return report
-        self._keep_ended(report.job, output, "returned")
-        room_bytes = self._room_beside(report.outcome.result)
+        else:
+            output = running.open_output().last_visible()
+        room_bytes = self._room_beside(outcome)
         # The results of all members of a broadcast share one reply, which has no room for their outputs.
         if running.run.header.scope == "all" or room_bytes < STORED_HEADER_BYTES:
             return report
-        return replace(report, outcome=with_output(report.outcome, pack_stored(output, room_bytes)))
+        return replace(report, outcome=with_output(outcome, pack_stored(output, room_bytes)))
 
-    def _room_beside(self, result: bytes) -> int:
+    def _room_beside(self, outcome: Outcome) -> int:
         # A caller gets the result and the output in one frame, unless the result is so large that it is sent in chunks.
-        max_bytes = (
-            self._result_max_bytes if len(result) > LARGE_BYTES else min(self._result_max_bytes, INLINE_MAX_BYTES)
-        )
-        return max_bytes - len(result) - HEADER_BYTES
+        is_large = len(outcome.result) > LARGE_BYTES
+        max_bytes = self._result_max_bytes if is_large else min(self._result_max_bytes, INLINE_MAX_BYTES)
+        return max_bytes - outcome.size - HEADER_BYTES
 
     def _keep_ended(self, job: JobId, output: Output, ending: str) -> None:
         key, size_bytes = (
@@ -155,11 +166,12 @@ class OutputServer:
         polls, self._polls = self._polls, []
         for waiting in polls:
             is_due = now >= waiting.until
-            if (news := self._collect(waiting.poll, None if is_due else changed)) or is_due:
+            news = [] if waiting.jobs.isdisjoint(changed) else self._collect(waiting.poll, changed)
+            if news or is_due:
                 waiting.reply(pack_news(news))
             else:
                 self._polls.append(waiting)
-        self._watched = {want.job for waiting in self._polls for want in waiting.poll.wants}
+        self._watched = set[JobId]().union(*[waiting.jobs for waiting in self._polls])
         while self._ended and now >= self._ended[key := next(iter(self._ended))].until:
             self._forget(key)
         if not self._is_round_due and (self._polls or self._ended):

@@ -110,6 +110,14 @@ class Reports:
         if is_first:
             call_on_loop(self._loop, lambda: self._loop.call_later(PROGRESS_INTERVAL_S, self._flag_progress))
 
+    def last_progress(self, active: ActiveRun) -> ProgressReport | None:
+        """Return the last progress of a run that has ended, or None if it has reported none."""
+        with self._progress_lock:
+            reporter, progress = self._progress.pop(active.run.job, (None, None))
+        if reporter is active and progress is not None:
+            _show(active, progress)
+        return replace(latest, wait=None) if (latest := _latest_report(active)).has_progress else None
+
     def add_wait(self, active: ActiveRun, wait: MemoryWait | None) -> None:
         """Report what a job waits for in memory, or None when it continues."""
         active.progress = replace(_latest_report(active), wait=wait)
@@ -178,12 +186,7 @@ class Reports:
         changed, self._changed = self._changed, {}
         for job, (reporter, progress) in updates.items():
             if (active := self._active.get(job)) is not None and active is reporter:
-                is_sensitive = bool(progress.text) and active.is_sensitive()
-                shown = redact_progress(progress, active.run.params, active.sensitive) if is_sensitive else progress
-                if shown.text and (secrets := redactor_of_steps(active.run.checkpoint, is_sensitive)) is not None:
-                    text = secrets.redact(shown.text, "end" if len(shown.text) >= PROGRESS_TEXT_MAX_LENGTH else "")
-                    shown = replace(shown, text=text[:PROGRESS_TEXT_MAX_LENGTH])
-                active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
+                _show(active, progress)
                 changed[job] = active
         running = [active for active in changed.values() if not active.is_finished]
         return {job: active.progress for active in running for job in jobs_of(active.run)}
@@ -194,6 +197,16 @@ def _may_end_soon(active: ActiveRun) -> bool:
     prefetch = active.slots.prefetch
     is_urgent = prefetch.urgent_at >= active.taken_at
     return active.worker is None and prefetch.count > 0 and prefetch.mean_s < REPORT_DELAY_S and not is_urgent
+
+
+def _show(active: ActiveRun, progress: Progress) -> None:
+    """Set the progress of a run, without its sensitive values."""
+    is_sensitive = bool(progress.text) and active.is_sensitive()
+    shown = redact_progress(progress, active.run.params, active.sensitive) if is_sensitive else progress
+    if shown.text and (secrets := redactor_of_steps(active.run.checkpoint, is_sensitive)) is not None:
+        text = secrets.redact(shown.text, "end" if len(shown.text) >= PROGRESS_TEXT_MAX_LENGTH else "")
+        shown = replace(shown, text=text[:PROGRESS_TEXT_MAX_LENGTH])
+    active.progress = ProgressReport(shown.done, shown.total, shown.text, _latest_report(active).wait)
 
 
 def _latest_report(active: ActiveRun) -> ProgressReport:

@@ -21,6 +21,7 @@ from ...limits import DURATION_MAX_MS
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
 from ...rules.search import is_suspension
+from ...rules.validation import is_valid_progress
 from ...schema.continuations import fresh_start_in
 from ...schema.entries import Adopted, Delivered, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
 from ...schema.events import JobRetried, JobStarted, ReportIgnored
@@ -29,9 +30,11 @@ from ...schema.members import Incarnation
 from ...schema.messages import ReportsAcked
 from ...schema.parcels import ParcelAction
 from ...schema.records import InterruptedRun, Interruption, JobRecord
+from ...schema.stored_output import split_output, with_output
 from ...schema.timestamps import deadline_after
 from ...schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
 from ..failure_handlers import append_final
+from ..kept_output import within_max_bytes
 from ..occurrences import drop_superseded, is_superseded
 from ..remains import append_with, pack_leftovers
 from ..waiters import Waiters
@@ -72,6 +75,7 @@ class Dispositions:
             record = log.shard.jobs.mark_started(job, now_ms)
             if record is not None:
                 started.append(record)
+        log.watched.touch(jobs)
         if not is_repeated:
             self._count_started(started)
         if log.shard.unique.keys:
@@ -204,7 +208,9 @@ class Dispositions:
             append_final(log, Done([job], [EXPIRED], now_ms))
         elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
             last_run = outcome if runs_again and outcome.failure is not None else None  # An interruption has no error.
-            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms), last_run)
+            output = split_output(outcome)[1]
+            cancelled = with_output(_CANCELLED, output) if output else _CANCELLED
+            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else cancelled], now_ms), last_run)
         elif runs_again:
             self._postpone(log, record, report, now_ms)
         else:
@@ -212,7 +218,7 @@ class Dispositions:
 
     def _postpone(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
         """Delay a job until its retry, or until the end of its snooze. It may also have asked to start afresh."""
-        outcome, uses_retry = report.outcome, report.disposition is Disposition.RETRY
+        outcome, uses_retry = within_max_bytes(log, report.outcome), report.disposition is Disposition.RETRY
         fresh_start = None if uses_retry else fresh_start_in(outcome.result)
         if fresh_start is not None:
             outcome = replace(outcome, result=b"")
@@ -223,6 +229,7 @@ class Dispositions:
         # A plain snooze is no progress: a job may wait for the lock of its dead run, and then kill the next worker.
         if is_suspension(outcome.failure):
             entry.has_recovered = log.shard.has_recovered(record, now_ms, until_ms=due_at_ms)
+            entry.progress = report.progress if report.progress and is_valid_progress(report.progress) else None
         self._announce_postponed(log, record, outcome, delay_ms, uses_retry=uses_retry)
         log.append(entry)
         if fresh_start is not None:

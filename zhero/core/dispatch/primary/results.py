@@ -254,6 +254,7 @@ def _is_early(log: ShardLog, worker: Incarnation, job: JobId) -> bool:
 def _apply_progress(log: ShardLog, job: JobId, worker: Incarnation, progress: ProgressReport, now_ms: int) -> None:
     """Store the progress of a job. If the job only waits in memory, forget its deaths (see `jobs/crashes.py`)."""
     log.shard.jobs.set_progress(job, worker, progress)
+    log.watched.touch([job])
     if progress.wait is None or not progress.wait.harmless_ms or log.role is not Role.SERVING:
         return
     record, until_ms = log.shard.jobs.record(job), now_ms + progress.wait.harmless_ms

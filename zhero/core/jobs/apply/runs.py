@@ -148,6 +148,8 @@ def apply_retry(shard: ShardParts, entry: RetryAt) -> None:
     record.due_at_ms = entry.due_at_ms
     if not _keeps_last_error(record, entry.outcome):
         record.outcome = entry.outcome
+    # A replay skips the steps in which the job has reported its progress.
+    record.progress = None if entry.uses_retry else entry.progress or record.progress
     record.progress_version = shard.version
     shard.jobs.bytes += record.size
     _take_from_worker(shard, record)
@@ -222,7 +224,7 @@ def apply_marked_failed(shard: ShardParts, entry: MarkedFailed) -> None:
     shard.endings.finish(record, entry.outcome, entry.at_ms)
     shard.lineage.import_origins(origin)
     shard.endings.add_failed_job(
-        replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
+        replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms, progress=None)
     )
     close_batch(shard)
 

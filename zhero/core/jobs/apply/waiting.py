@@ -64,7 +64,7 @@ def apply_replaced(shard: ShardParts, entry: Replaced) -> None:
         _reschedule(shard, record, entry)
         return
     shard.jobs.bytes -= record.size
-    record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+    record.params, record.due_at_ms, record.checkpoint, record.progress = entry.params, due_at_ms, b"", None
     record.forget_suspension()
     if shard.jobs.external_ids is not None:
         shard.jobs.external_ids.add([(job, entry.params)])

@@ -13,6 +13,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NoReturn
 
+from ....core.rules.search import is_suspension
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
 from ....system import usage
@@ -93,6 +94,8 @@ class _Runner:
             flush_handlers()
         if isinstance(result, Raised):
             result.reported = running.reported
+            if running.output is not None and not (result.request or is_suspension(result.failure)):
+                running.output.restore_last_tries()
         current_bytes = usage.resident_bytes() if options.measures_memory else 0
         self._link.send_result(pack_result(result, Usage(self._initial_bytes, current_bytes, has_blocked)))
 

@@ -89,10 +89,11 @@ class Link:
                 self._is_sending = False
 
     def send_result(self, message: Message) -> None:
-        """Send the job's result, and drop any progress update that has not been sent."""
+        """Send the job's last output and progress, and then its result."""
         with self._lock:
             self._send_output()
-            self.running = self._latest_progress = None
+            self._send_progress()
+            self.running = None
             self.send(message)
 
     def send_log(self, record: bytes) -> None:
@@ -114,17 +115,20 @@ class Link:
                 self._has_progress_thread = True
                 # Updates are rate-limited. A thread sends them, so that a delayed update reaches the node even if the
                 # job never calls this method again.
-                threading.Thread(target=self._send_progress, name="zhero-progress", daemon=True).start()
+                threading.Thread(target=self._forward_progress, name="zhero-progress", daemon=True).start()
             self._has_progress.set()
 
-    def _send_progress(self) -> None:
+    def _forward_progress(self) -> None:
         while self._has_progress.wait():
             self._has_progress.clear()
-            with self._lock:
-                latest, self._latest_progress = self._latest_progress, None
-                if latest is not None:
-                    self.send(Message(["progress", latest.done, latest.total, latest.text]))
+            self._send_progress()
             time.sleep(PROGRESS_INTERVAL_S)
+
+    def _send_progress(self) -> None:
+        with self._lock:
+            latest, self._latest_progress = self._latest_progress, None
+            if latest is not None:
+                self.send(Message(["progress", latest.done, latest.total, latest.text]))
 
     def report_output(self, running: RunningJob) -> None:
         """Have a thread send the output, so that the job never waits for the node. Implements `OutputCallback`."""
