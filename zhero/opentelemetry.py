@@ -18,9 +18,13 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from .integrations import require_version
+
+require_version("opentelemetry-api")
+
 try:
+    from opentelemetry import baggage, metrics, propagate, trace
     from opentelemetry import context as contexts
-    from opentelemetry import metrics, propagate, trace
 except ImportError as error:
     raise ImportError(f"{error}: pip install opentelemetry-api", name=error.name) from error
 
@@ -28,6 +32,7 @@ from ._version import __version__
 from .core.schema.values import Status
 from .errors import JobTimedOut, Signal
 from .runtime.execution.batch_calls import headers_of_items
+from .runtime.execution.batch_results import item_errors
 from .runtime.execution.context import RUNNING, Context, current
 from .runtime.execution.failures import application_frames
 from .tasks.middleware import EnqueueContext, Middleware
@@ -96,13 +101,15 @@ class Tracing(Middleware):
         """Record a consumer span that ends when the task returns or raises."""
         job, running = current(), RUNNING.get()
         labels = _labels("process", "process", job.task)
-        details: dict[str, AttributeValue] = {"messaging.message.id": job.job_id, "zhero.attempt": job.attempt}
+        details: dict[str, AttributeValue] = {"zhero.attempt": job.attempt}
         parent, links = _parent_and_links(job)
         if items := headers_of_items(running.run):  # The call of a batch task starts a new trace.
             producers = [trace.get_current_span(propagate.extract(item, contexts.Context())) for item in items]
             linked = {sent.span_id: sent for producer in producers if (sent := producer.get_span_context()).is_valid}
             links = tuple(map(trace.Link, linked.values()))
             details["messaging.batch.message_count"] = len(items)
+        else:
+            details["messaging.message.id"] = job.job_id
         self._consumed.add(len(items) or 1, dict(labels))
         token, started = contexts.attach(parent), time.monotonic()
         try:
@@ -119,6 +126,11 @@ class Tracing(Middleware):
                     else:
                         labels["error.type"] = _record_error(span, error)
                     raise
+                if items and (errors := item_errors(running)):
+                    span.set_attribute("zhero.failed_count", len(errors))
+                    # One exception of each type, because a call can have thousands of jobs.
+                    for failure in {type(item): item for item in errors}.values():
+                        labels["error.type"] = _record_error(span, failure)
         finally:
             self._process_s.record(time.monotonic() - started, labels)
             contexts.detach(token)
@@ -134,10 +146,7 @@ class Tracing(Middleware):
 
 
 def _histogram(meter: metrics.Meter, name: str, description: str) -> metrics.Histogram:
-    try:
-        return meter.create_histogram(name, "s", description, explicit_bucket_boundaries_advisory=_BUCKETS_S)
-    except TypeError:  # older versions of the API take no buckets
-        return meter.create_histogram(name, "s", description)
+    return meter.create_histogram(name, "s", description, explicit_bucket_boundaries_advisory=_BUCKETS_S)
 
 
 def _labels(kind: str, name: str, task: str) -> dict[str, AttributeValue]:
@@ -153,9 +162,14 @@ def _inject(context: EnqueueContext) -> None:
     carrier: dict[str, str] = {}
     propagate.inject(carrier)
     context.add_baggage(carrier.pop("baggage", ""))
-    context.headers.update(carrier)
-    # A remote caller controls the size of these headers, so oversized headers must not make the enqueue call fail.
-    context.optional.update(carrier)
+    of_trace = carrier
+    if baggage.get_all():  # Some formats, such as Jaeger's, have a header for each entry. Those are context.
+        of_trace = {}
+        propagate.inject(of_trace, baggage.clear())
+        of_trace.pop("baggage", None)
+        context.headers.update(carrier)
+        context.optional.update(carrier)
+    context.add_trace(of_trace)
 
 
 def _record_error(span: trace.Span, error: BaseException) -> str:

@@ -15,8 +15,12 @@ import time
 import uuid
 import zlib
 from collections.abc import Callable, Generator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
+
+from .integrations import require_version
+
+require_version("sentry-sdk")
 
 try:
     import sentry_sdk
@@ -31,6 +35,8 @@ from .core.schema.stored_as_jobs import SCHEDULE_TASK
 from .core.schema.values import Status
 from .cron.expressions import split_zone
 from .errors import Signal
+from .runtime.execution.batch_calls import headers_of_items
+from .runtime.execution.batch_results import item_errors
 from .runtime.execution.context import RUNNING, Context, RunningJob, current
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.template import template_for
@@ -80,13 +86,13 @@ class Sentry(Middleware):
         is_traced = sentry_sdk.get_current_span() is not None
         with _span("queue.publish", context.task, data) if is_traced else nullcontext():
             if parent := sentry_sdk.get_traceparent():
-                context.headers["sentry-trace"] = parent
+                context.add_trace({"sentry-trace": parent})
             context.add_baggage(sentry_sdk.get_baggage() or "")
             if self._monitors and (schedule := _running_schedule()) is not None:
                 # The job of a dynamic schedule is an ordinary job, so its worker cannot look the schedule up.
                 timing = schedule.definition.timing
-                context.headers[_MONITOR_HEADER] = json.dumps(_monitor(schedule.name, timing.cron, timing.every_ms))
-                context.optional.add(_MONITOR_HEADER)
+                monitor = _monitor(schedule.name, timing.cron, timing.every_ms)
+                context.add_trace({_MONITOR_HEADER: json.dumps(monitor)})
             yield
 
     @contextmanager
@@ -241,16 +247,23 @@ def _span(op: str, name: str, data: Mapping[str, object], **options: Any) -> Gen
         yield span
 
 
+class _ItemsFailed(Exception):
+    """Marks the span of a batch call as failed, in every version of the SDK. The worker reports the jobs' errors."""
+
+
 @contextmanager
 def _process_span(job: Context, running: RunningJob) -> Generator[None]:
     data: dict[str, object] = {
         "messaging.system": "zhero",
         "messaging.destination.name": job.task,
-        "messaging.message.id": job.job_id,
         "messaging.message.body.size": len(running.run.params),
         "messaging.message.retry.count": job.attempt - 1,
         "messaging.message.receive.latency": max(0, time.time_ns() // 1_000_000 - job.enqueued_at_ms),
     }
+    if items := headers_of_items(running.run):
+        data["messaging.batch.message_count"] = len(items)
+    else:
+        data["messaging.message.id"] = job.job_id
     root: AbstractContextManager[Any] = nullcontext()
     if _HAS_TRANSACTIONS:
         root = _sdk.start_transaction(_sdk.continue_trace(job.headers, op="queue.task", name=job.task, source="task"))
@@ -258,9 +271,11 @@ def _process_span(job: Context, running: RunningJob) -> Generator[None]:
         sentry_sdk.continue_trace(job.headers)
         data["sentry.segment.name.source"] = "task"
     signal: Signal | None = None
-    with root, _span("queue.process", job.task, data, parent_span=None):
+    with suppress(_ItemsFailed), root, _span("queue.process", job.task, data, parent_span=None):
         try:
             yield
+            if items and item_errors(running):
+                raise _ItemsFailed
         except Signal as raised:  # raised again outside, or the span would count as failed
             signal = raised
     if signal is not None:

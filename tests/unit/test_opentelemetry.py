@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AsyncExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 from opentelemetry import baggage, context, propagate, trace
+from opentelemetry.propagators import textmap
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
@@ -220,3 +222,73 @@ def test_metrics_count_enqueued_and_executed_jobs() -> None:
     assert [item.count for item in points["messaging.client.operation.duration"]] == [1]
     runs = {item.attributes.get("error.type"): item.count for item in points["messaging.process.duration"]}
     assert runs == {"builtins.ConnectionError": 1, None: 1}
+
+
+class OtherFormat(textmap.TextMapPropagator):
+    """A format with its own header for the span, and like Jaeger's with a header for each entry of the baggage."""
+
+    @property
+    def fields(self) -> set[str]:
+        return {"x-span"}
+
+    def inject(self, carrier: Any, context: Any = None, setter: Any = None) -> None:
+        carrier["x-span"] = str(trace.get_current_span(context).get_span_context().span_id)
+        carrier.update({f"x-baggage-{name}": value for name, value in baggage.get_all(context).items()})
+
+    def extract(self, carrier: Any, context: Any = None, getter: Any = None) -> Any:
+        return context
+
+
+def test_any_trace_format_shares_a_batch_call_but_other_baggage_does_not(request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(partial(propagate.set_global_textmap, propagate.get_global_textmap()))
+    propagate.set_global_textmap(OtherFormat())
+    calls: list[tuple[list[int], dict[str, str]]] = []
+
+    @zhero.batch(size=10, wait="1h")
+    async def index(items: list[int]) -> None:
+        calls.append((items, zhero.current().headers))
+
+    async def main() -> None:
+        async with TestNode([index], middleware=[Tracing(TracerProvider())]) as node:
+            for number in range(6):
+                token = context.attach(baggage.set_baggage("tenant", "acme") if number % 2 else context.Context())
+                await index.enqueue(number)
+                context.detach(token)
+            await node.advance("2h")
+
+    asyncio.run(main())
+    assert sorted(calls) == [([0, 2, 4], {}), ([1, 3, 5], {"x-baggage-tenant": "acme"})]
+
+
+def test_failed_batch_item_marks_the_span_and_the_metric() -> None:
+    exporter, provider, reader = InMemorySpanExporter(), TracerProvider(), InMemoryMetricReader()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    tracing, seen = Tracing(provider, meter_provider=MeterProvider([reader])), list[Any]()
+
+    @zhero.batch(size=3)
+    def index(items: list[int]) -> list[Any]:
+        return [1, KeyError("missing"), zhero.Discard("unwanted")]
+
+    @contextmanager
+    def observe() -> Generator[None]:
+        yield
+        seen.extend(map(type, zhero.current().result))
+
+    async def main() -> None:
+        async with TestNode([index], middleware=[tracing, observe]) as node:
+            events = node.events()
+            await index.enqueue_many([1, 2, 3])
+            await node.advance()
+            assert [getattr(event, "kind", "") for event in events.take()].count("failed") == 1
+
+    asyncio.run(main())
+    assert seen == [int, KeyError, zhero.Discard]
+    (span,) = [span for span in exporter.get_finished_spans() if span.name == "process index"]
+    attributes = dict(span.attributes or {})
+    assert span.status.status_code is trace.StatusCode.ERROR
+    assert (attributes["error.type"], attributes["zhero.failed_count"]) == ("builtins.KeyError", 1)
+    assert "messaging.message.id" not in attributes
+    data: Any = reader.get_metrics_data()
+    metrics = {metric.name: metric for metric in data.resource_metrics[0].scope_metrics[0].metrics}
+    (point,) = metrics["messaging.process.duration"].data.data_points
+    assert point.attributes["error.type"] == "builtins.KeyError"

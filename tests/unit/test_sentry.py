@@ -22,6 +22,7 @@ from zhero.diagnostics.logger import LOG
 from zhero.runtime.log_limit import EventLogger
 from zhero.sentry import Sentry
 from zhero.testing import TestNode
+from zhero.web.metrics import render_metrics
 
 EVENTS: list[Any] = []
 CHECK_INS: list[Any] = []
@@ -36,12 +37,15 @@ class RecordingTransport(Transport):
                 CHECK_INS.append(item.payload.json)
             elif item.type == "transaction":  # version 2
                 SPANS.update(
-                    {item["op"]: {**item["data"], "trace": item["trace_id"]} for item in item.payload.json["spans"]}
+                    {
+                        item["op"]: {**item["data"], "trace": item["trace_id"], "status": item.get("status")}
+                        for item in item.payload.json["spans"]
+                    }
                 )
             elif item.type == "span":
                 for span in item.payload.json["items"]:
                     data = {key: item["value"] for key, item in span["attributes"].items()}
-                    SPANS[data.get("sentry.op")] = {**data, "trace": span["trace_id"]}
+                    SPANS[data.get("sentry.op")] = {**data, "trace": span["trace_id"], "status": span["status"]}
 
 
 @pytest.fixture(autouse=True)
@@ -290,3 +294,29 @@ def test_workflow_step_that_cannot_start_is_reported_to_sentry_once() -> None:
     asyncio.run(main())
     assert reported() == ["CanNotBegin"]
     assert EVENTS[0]["tags"]["zhero.task"] == "charge"
+
+
+def test_failed_batch_item_is_reported_and_marks_the_span_of_its_call() -> None:
+    @zhero.batch(size=3)
+    async def index(items: list[int]) -> list[Any]:
+        return [1, KeyError("missing"), zhero.Discard("unwanted")]
+
+    async def main() -> tuple[str, str]:
+        async with TestNode([index], middleware=[Sentry()]) as node:
+            jobs = []
+            for number in range(3):
+                with sentry_sdk.isolation_scope():
+                    sentry_sdk.continue_trace({"sentry-trace": f"{number + 1:032x}-{number + 1:016x}-1"})
+                    jobs.append(await index.enqueue(number))
+            await node.advance()
+            return jobs[1].id, await render_metrics(node)
+
+    failed_id, metrics = asyncio.run(main())
+    sentry_sdk.flush()
+    assert [event["tags"]["zhero.job_id"] for event in EVENTS] == [failed_id]
+    span = SPANS["queue.process"]
+    assert span["messaging.batch.message_count"] == 3
+    assert "error" in span["status"]
+    assert (
+        'zhero_jobs_ended_total{task="index",node="test",status="failed"} 2' in metrics
+    )  # A discarded job counts as failed.

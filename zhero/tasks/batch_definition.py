@@ -142,18 +142,19 @@ class BatchDefinition(TaskDefinition):
         return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
 
     def _run_call(self, params: dict[str, Any]) -> ItemResults | Awaitable[ItemResults]:
-        results, items, positions = ItemResults([None] * len(params[ITEM])), list[Any](), list[int]()
+        results, items, positions = ItemResults(len(params[ITEM])), list[Any](), list[int]()
         for position, item in enumerate(params[ITEM]):
             try:
                 items.append(self._load(item))
                 positions.append(position)
             except (Exception, Signal) as error:  # The other jobs run without this one.
-                results[position] = self._failure_of(error)
+                results[position], results.returned[position] = self._failure_of(error), error
         CALLED_ITEMS.set(positions)
         adapter, has_cleanups = self.signature.adapter, bool(self._dependencies.names)
 
         def add_values(returned: object) -> ItemResults:
             for position, value in zip(positions, self._values_of(returned, len(positions)), strict=True):
+                results.returned[position] = value
                 if isinstance(value, BaseException):
                     results[position] = self._failure_of(value)
                 elif value is not None:

@@ -9,7 +9,7 @@ as middleware, but it wraps only runs.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import Context, ContextVar
 from dataclasses import field
@@ -19,12 +19,13 @@ from typing import Any, cast
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
 from ..core.schema.ids import format_job_id
-from ..core.schema.payloads import CARRY_HEADER, CarriedHeaders, carried_size
+from ..core.schema.payloads import CARRY_HEADER, TRACE_HEADER, UNLISTED_TRACE_HEADERS, CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..core.schema.tags import labels_of, tag_headers, tags_of
 from ..errors import ConfigError, ParamsInvalid
 from ..runtime.execution.context import RUNNING, end_timeout, restore_variables
 from ..runtime.execution.groups import find_signal, has_only_signals
+from ..runtime.execution.results import CompositeResult
 from .tags import parse_tags
 
 Call = Callable[[dict[str, Any]], Any]
@@ -51,6 +52,17 @@ class EnqueueContext:
     optional: set[str] = field(default_factory=set[str])
     tags: dict[str, str] = field(default_factory=dict[str, str])
     _variables: list[str] = field(default_factory=list[str], repr=False)  # the names that `Carry` has set
+
+    def add_trace(self, headers: Mapping[str, str]) -> None:
+        """Add headers that identify a trace, and are therefore no part of the jobs' context.
+
+        Jobs that differ only in such headers share the call of a batch task, and `run_again` does not repeat them.
+        """
+        self.headers.update(headers)
+        # A remote caller controls the size of these headers, so oversized ones must not make the enqueue call fail.
+        self.optional.update(headers, [TRACE_HEADER])
+        if names := {*headers, *self.headers.get(TRACE_HEADER, "").splitlines()} - UNLISTED_TRACE_HEADERS:
+            self.headers[TRACE_HEADER] = "\n".join(sorted(names))
 
     def add_baggage(self, baggage: str) -> None:
         """Add entries to the jobs' `baggage` header, the W3C header that several tracing libraries share.
@@ -242,7 +254,7 @@ def record_result[T](result: T) -> T:
     running = RUNNING.get(None)
     # The first value counts, so that a Django task can record its own value before it is wrapped for storage.
     if running is not None and not hasattr(running, "result"):
-        running.result = result
+        running.result = result.for_middleware() if isinstance(result, CompositeResult) else result
     return result
 
 

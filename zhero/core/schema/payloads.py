@@ -13,6 +13,13 @@ TAG_PREFIX = f"{INTERNAL_HEADER_PREFIX}tag-"
 """The start of the name of a carried header that is a tag."""
 CARRY_HEADER = "zhero-carry"
 """The header that lists the variables which `Carry` has stored, one on each line. A run must set all of them."""
+TRACE_HEADER = "zhero.trace"
+"""The header that lists the headers of a trace, one on each line.
+
+Its name lacks the internal prefix, so that it accompanies those headers to a failure handler.
+"""
+UNLISTED_TRACE_HEADERS = frozenset(("traceparent", "tracestate", "sentry-trace", "sentry-monitor"))
+"""The headers that belong to a trace even if `TRACE_HEADER` does not list them, as in the jobs of 0.5.0."""
 DEPTH_HEADER = "zhero-depth"
 """The header of a child job with its *depth*: the number of its ancestors."""
 DEPTH_MAX_LENGTH = 9
@@ -23,7 +30,6 @@ NO_PARAMS = b"\x80"
 
 
 _PARAMS = itemgetter(1)
-_TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "sentry-monitor")
 
 
 def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
@@ -50,5 +56,6 @@ def depth_of(carried: CarriedHeaders) -> int:
 
 def context_headers(headers: Iterable[tuple[str, str]]) -> CarriedHeaders:
     """Return the headers that are the application's context, without those that describe only one enqueue call."""
-    own = (INTERNAL_HEADER_PREFIX, "zhero.django")
-    return tuple([(name, value) for name, value in headers if not name.startswith(own) and name not in _TRACE_HEADERS])
+    own, values = (INTERNAL_HEADER_PREFIX, "zhero.django", TRACE_HEADER), dict(headers)
+    of_trace = UNLISTED_TRACE_HEADERS.union(values.get(TRACE_HEADER, "").splitlines())
+    return tuple([(name, value) for name, value in values.items() if not name.startswith(own) and name not in of_trace])

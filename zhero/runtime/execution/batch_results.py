@@ -9,14 +9,26 @@ from msgpack import packb, unpackb
 
 from ...codec.values import encode_all
 from ...core.schema.values import SUCCEEDED, Failure, Outcome, Status
-from ...errors import ParamsInvalid
+from ...errors import ParamsInvalid, Signal
 from .batch_calls import BatchRun
+from .context import RunningJob
 from .results import CallResult, CompositeResult, Raised, redact_failure_with, result_from_value
 from .slots import ActiveRun
 
 
 class ItemResults(list[Any], CompositeResult):
-    """The result of a call for each of its jobs: a value that can be encoded, or a `Raised`."""
+    """The result of a call for each of its jobs: a value that can be encoded, or a `Raised`.
+
+    Attributes:
+        returned: The values and exceptions before they were converted.
+    """
+
+    def __init__(self, job_count: int) -> None:
+        super().__init__([None] * job_count)
+        self.returned: list[Any] = [*self]
+
+    def for_middleware(self) -> list[Any]:
+        return self.returned
 
     def to_outcome(self, result_max_bytes: int) -> Outcome:
         if all(item is None for item in self):
@@ -26,6 +38,12 @@ class ItemResults(list[Any], CompositeResult):
                 return Outcome(Status.SUCCEEDED, packb(rows))
         results = [item if type(item) is Raised else result_from_value(item, result_max_bytes) for item in self]
         return Outcome(Status.SUCCEEDED, packb([*map(_to_row, results)]))
+
+
+def item_errors(call: RunningJob) -> list[BaseException]:
+    """Return the exceptions with which jobs of a call have failed, although the call has returned."""
+    results: list[object] = getattr(call, "result", [])
+    return [item for item in results if isinstance(item, BaseException) and not isinstance(item, Signal)]
 
 
 def _to_row(result: CallResult) -> object:
@@ -62,7 +80,7 @@ def split_call(
     item = ActiveRun(batch, call.node, call.handler, call.worker, call.slots, None)
     item.started_at, item.taken_at, item.notes = call.started_at, call.taken_at, notes
     item.interrupted = call.interrupted and has_raised
-    item.reported = call.reported and has_raised  # Middleware does not see the exceptions in a list.
+    item.reported = call.reported and has_raised  # Middleware reports only an exception that the call raises.
     for run, item_result in zip(batch.items.values(), results, strict=True):
         item.run, item.is_start_reported = run, call.is_start_reported
         item.stop = (call.stop if has_raised else None) or (Status.CANCELLED if run.job in batch.cancelled else None)

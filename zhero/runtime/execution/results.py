@@ -82,6 +82,10 @@ class CompositeResult:
     def to_outcome(self, result_max_bytes: int) -> Outcome:
         raise NotImplementedError
 
+    def for_middleware(self) -> list[Any]:
+        """Return the value or the exception of each job."""
+        raise NotImplementedError
+
 
 def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_bytes: int) -> ResultOrAwaitable:
     """Decode the arguments, call a synchronous task function, and return its encoded result or its error.
