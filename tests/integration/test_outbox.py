@@ -573,3 +573,22 @@ def test_test_node_bypasses_the_table_and_never_runs_the_periodic_task(engine, t
         job_id = outbox.enqueue(session, ship.options(run_in=timedelta(days=6)), 1)
     assert [(event.id, event.kind) for event in node.advance_sync(timedelta(days=7))] == [(job_id, "succeeded")]
     node.stop(0)
+
+
+@pytest.mark.release
+def test_row_above_the_packet_limit_of_mariadb_is_refused_and_keeps_the_transaction(tmp_path):
+    @zhero.task
+    def measure(text: str) -> int:
+        return len(text)
+
+    with running_database("mariadb", tmp_path) as server, contextlib.ExitStack() as stack:
+        stack.callback((engine := sa.create_engine(server.url)).dispose)
+        outbox = stack.enter_context(contextlib.closing(Outbox(engine, metadata := sa.MetaData())))
+        metadata.create_all(engine)
+        with running(measure) as node:
+            with sessionmaker(engine).begin() as session:
+                with pytest.raises(zhero.ParamsInvalid, match="max_allowed_packet is 16777216"):
+                    outbox.enqueue(session, measure, "\\" * 10_000_000)
+                job_id = outbox.enqueue(session, measure, "\\" * 8_000_000)
+            wait_until_empty(engine)
+            assert node.result_sync(job_id) == 8_000_000

@@ -36,3 +36,12 @@ def wrongly_typed_options() -> None:
     zhero.Node(workers="4")  # type: ignore[arg-type]
     zhero.fastapi.lifespan(workers="4")  # type: ignore[arg-type]
     Zhero(workers="4")  # type: ignore[arg-type]
+
+
+def values_of_settings() -> None:
+    zhero.Node(durability="power", profile="wan", partition="majority")
+    zhero.Node(durability="disk")  # type: ignore[arg-type]
+    zhero.Node(profile="slow")  # type: ignore[arg-type]
+    zhero.Node(partition="minority")  # type: ignore[arg-type]
+    zhero.fastapi.lifespan(durability="disk")  # type: ignore[arg-type]
+    Zhero(partition="minority")  # type: ignore[arg-type]

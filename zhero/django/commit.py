@@ -1,6 +1,6 @@
 """Enqueue a job or send a message when Django's current transaction commits."""
 
-from typing import Any, cast
+from typing import Any, cast, overload
 
 from ..channel import channel_of, require_no_event_loop
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
@@ -12,12 +12,18 @@ from ..steps.sending import deliver
 from ..tasks.deferred_calls import prepare_call
 from ..tasks.django_backend import main_backend
 from ..tasks.flow import Flow
-from ..tasks.task import Task
+from ..tasks.task import HasApiParamsRun, HasRun
 from ..tasks.transactions import submit_or_defer_sync
 from .contract import Task as DjangoTask
 
 
-def enqueue_on_commit(task: Task | Flow, /, *args: Any, **kwargs: Any) -> str:
+@overload
+def enqueue_on_commit(task: Flow, /) -> str: ...
+@overload
+def enqueue_on_commit(task: HasApiParamsRun[Any], /, *args: Any, **kwargs: Any) -> str: ...
+@overload
+def enqueue_on_commit[**P](task: HasRun[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+def enqueue_on_commit(task: object, /, *args: Any, **kwargs: Any) -> str:
     """Enqueue a native task or a workflow like `enqueue_sync` with `enqueue_on_commit=True`, and return the job's id.
 
     Raises:

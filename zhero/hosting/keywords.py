@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from ..tasks.middleware import MiddlewareLike
 from ..units import Duration
@@ -25,10 +25,10 @@ class NodeKeywords(TypedDict, total=False):
     join: str | Iterable[str] | None
     advertise: str | None
     zone: str | None
-    profile: str | None
+    profile: Literal["lan", "fast", "wan"] | None
     solo_after: Duration | None
     stuck_after: Duration | None
-    partition: str | None
+    partition: Literal["available", "majority"] | None
     quorum: int | None
     drain_timeout: Duration | None
     max_running: int | None
@@ -38,7 +38,7 @@ class NodeKeywords(TypedDict, total=False):
     crash_delay: Duration | None
     id_ttl: Duration | None
     data_dir: str | Path | None
-    durability: str | None
+    durability: Literal["auto", "memory", "process", "power"] | None
     durable_disk: bool | None
     history: bool | Duration | None
     history_bytes: int | str | None

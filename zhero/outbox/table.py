@@ -1,11 +1,12 @@
 """The rows of an outbox, and the SQL that reads and removes them in PostgreSQL, MySQL, MariaDB and SQLite."""
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from ..core.schema.stored_as_jobs import MESSAGE_TASK
+from ..errors import ParamsInvalid
 from ..runtime.inbox.relay import Failure
 from ..settings.process_kind import is_test
 
@@ -16,6 +17,11 @@ LOCK_TIMEOUT_MS = 5_000
 """How long PostgreSQL lets a statement of the relay wait for a lock. It is less than `STATEMENT_TIMEOUT_S`."""
 
 Values = Mapping[str, object]
+
+_STATEMENT_BYTES = 8_192
+"""An upper bound for the statement that inserts a row, without the row's record."""
+_SAFE_PACKET_BYTES = 1 << 20
+"""The smallest default of `max_allowed_packet` in any version. Smaller statements need no check."""
 
 
 class Database(Protocol):
@@ -157,3 +163,15 @@ class Table:
         # added a row. The sorting keeps two relays from deadlocking each other.
         if values:
             self.database.execute_many(f"{sql} WHERE id = :id", [{**values[key], "id": key} for key in sorted(values)])
+
+
+def require_packet_room(row: Row, dialect: str, query: Callable[[str, Values], Sequence[Sequence[Any]]]) -> None:
+    """Raise `ParamsInvalid` if a row may exceed what MySQL accepts. The server would close the connection."""
+    needed_bytes = 2 * len(row.record) + _STATEMENT_BYTES  # A driver sends a byte as up to two characters.
+    if dialect not in ("mysql", "mariadb") or needed_bytes <= _SAFE_PACKET_BYTES:
+        return
+    if needed_bytes > (max_bytes := query("SELECT @@max_allowed_packet", {})[0][0]):
+        raise ParamsInvalid(
+            f"task {row.task}: the outbox's row needs up to {needed_bytes} bytes, but the database's "
+            f"max_allowed_packet is {max_bytes}: raise that setting, or store the data elsewhere and pass its key"
+        )

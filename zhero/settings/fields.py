@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -129,7 +130,7 @@ def choice(*choices: str) -> Kind:
             return raw
         raise InvalidSetting(f"one of {', '.join(choices)}")
 
-    return Kind("str", parse, {**_STRING, "enum": [*choices]})
+    return Kind(f"Literal[{', '.join(map(json.dumps, choices))}]", parse, {**_STRING, "enum": [*choices]})
 
 
 def _label(raw: object, base: Path) -> str:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, cast, overload
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, event
@@ -24,7 +24,7 @@ from ..producer.after_commit import SentJob
 from ..settings.process_kind import is_test
 from ..tasks.enqueue import Prepared, prepare
 from ..tasks.running_nodes import any_hub, find_default_node, running_nodes
-from ..tasks.task import Task
+from ..tasks.task import HasApiParamsRun, HasRun, Task
 from ..tasks.template import definition_of
 from ..tasks.uncommitted import note_pending_job
 from ..testing import TestNode
@@ -65,12 +65,16 @@ _pending: WeakKeyDictionary[SessionTransaction, _TransactionJobs] = WeakKeyDicti
 _outer_transactions: WeakKeyDictionary[Connection, _OuterTransaction] = WeakKeyDictionary()
 
 
-def enqueue_after_commit(
-    session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
-    task: Task,
-    *args: Any,
-    **kwargs: Any,
-) -> None:
+type AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
+
+
+@overload
+def enqueue_after_commit(session: AnySession, task: HasApiParamsRun[Any], /, *args: Any, **kwargs: Any) -> None: ...
+@overload
+def enqueue_after_commit[**P](
+    session: AnySession, task: HasRun[P, Any], /, *args: P.args, **kwargs: P.kwargs
+) -> None: ...
+def enqueue_after_commit(session: AnySession, task: Any, *args: Any, **kwargs: Any) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
     A job that the cluster refuses after the commit waits in the journal's inbox. If that is impossible, the data stays

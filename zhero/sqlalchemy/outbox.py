@@ -7,12 +7,12 @@ import re
 import weakref
 from collections.abc import Hashable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, cast, overload
 
 import sqlalchemy as sa
 from sqlalchemy import event
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
-from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 
 from ..channel import channel_of
@@ -21,18 +21,18 @@ from ..outbox.committed import Written
 from ..outbox.location import LocationCheck, Writer
 from ..outbox.messages import prepare_message, send_without_table
 from ..outbox.outbox import TableOutbox, bypasses_outbox
-from ..outbox.table import DIALECTS, TABLE, Row, Table, Values, is_missing_table
+from ..outbox.table import DIALECTS, TABLE, Row, Table, Values, is_missing_table, require_packet_room
 from ..steps.messages import Message
 from ..tasks.deferred_calls import prepare_call, reserve_id
 from ..tasks.flow import Flow
-from ..tasks.task import Task
-from .after_commit import add_to_transaction, sync_session_of
+from ..tasks.task import HasApiParamsRun, HasRun, Task
+from .after_commit import AnySession, add_to_transaction, sync_session_of
 from .databases import EngineDatabase, fetch
 from .deferred import defer, needs_await
 from .event_loops import call_in_thread
 
 if TYPE_CHECKING:  # Importing these requires greenlet.
-    from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session
+    from sqlalchemy.ext.asyncio import AsyncEngine
 
 
 _WRITTEN = "zhero.outbox"
@@ -82,14 +82,13 @@ class Outbox:
             self._insert_row = self._insert_row.returning(sa.literal_column(table.id_sql, sa.BigInteger))
         self.task: Task = self._outbox.task
 
-    def enqueue(
-        self,
-        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
-        task: Task | Flow,
-        /,
-        *args: Any,
-        **kwargs: Any,
-    ) -> str:
+    @overload
+    def enqueue(self, session: AnySession, task: Flow, /) -> str: ...
+    @overload
+    def enqueue(self, session: AnySession, task: HasApiParamsRun[Any], /, *args: Any, **kwargs: Any) -> str: ...
+    @overload
+    def enqueue[**P](self, session: AnySession, task: HasRun[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    def enqueue(self, session: AnySession, task: object, /, *args: Any, **kwargs: Any) -> str:
         """Add a job to the session's transaction. Do not await this method, even with an `AsyncSession`.
 
         With an `AsyncSession`, the row is inserted just before the session's next statement or commit. That statement
@@ -124,7 +123,7 @@ class Outbox:
 
     def send[T](
         self,
-        session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
+        session: AnySession,
         message: Message[T],
         job_id: str,
         value: T,
@@ -216,6 +215,7 @@ class Outbox:
 
     def _insert(self, row: Row, connection: sa.Connection) -> None:
         self._require_same_names(connection)  # The connection can have other options than the session's engine.
+        require_packet_room(row, connection.dialect.name, partial(fetch, connection))
         try:
             result = connection.execute(self._insert_row, row._asdict())
         except DBAPIError as error:

@@ -6,7 +6,7 @@ from functools import cache, partial
 from ...outbox.committed import Written
 from ...outbox.location import LocationCheck, Writer
 from ...outbox.outbox import TableOutbox
-from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table
+from ...outbox.table import DIALECTS, TABLE, Row, Table, is_missing_table, require_packet_room
 from ...runtime.execution.django_connections import connections_in_atomic, is_manual
 from ...settings.process_kind import is_test_runner
 from ...steps.sending import Sending
@@ -64,6 +64,7 @@ class DjangoOutbox:
         address = _own_address(self.alias)
         if address is not None and dialect == "sqlite":
             raise ImproperlyConfigured(f"the outbox does not read the database {address[0]}: {_OWN_ALIAS}")
+        require_packet_room(row, dialect, query)
         sql = table.insert_sql if table.id_sql is None else f"{table.insert_sql} RETURNING {table.id_sql}"
         try:
             with transaction.mark_for_rollback_on_error(self.alias):
