@@ -5,6 +5,7 @@
 #   make test-ci              run the tests of both targets above, which is faster than one after the other
 #   make test-newest          run a short set of tests with the newest Django and warnings as errors; NEWEST=python3.16
 #   make test-lowest          run a short set with the lowest allowed versions of pyzmq and msgpack
+#   make test-lowest-integrations   test each integration with its lowest version; a part of the release tier
 #   make test-free-threaded   run a short set on a Python without the GIL; FREE_THREADED=python3.15t
 #   make test-macos           run a short set under an imitation of macOS; MACOS_TESTS=tests runs all quick tests
 #   make test-windows         set up Wine, and run the tests for Windows on Windows builds of Python; ARGS=--help
@@ -72,9 +73,13 @@ test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.p
 MACOS_TESTS ?= tests/unit/system tests/unit/cluster/test_addresses.py tests/unit/runtime/journal/test_data_dir.py \
 	$(patsubst %,tests/integration/test_%.py,node forks_and_descriptors processes)
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
+LOWEST_INTEGRATIONS = $(shell sed -n 's/^    "\([a-z-]*\)": "\([0-9.]*\)",$$/\1==\2/p' zhero/integrations.py)
+INTEGRATION_TESTS := tests/unit/test_opentelemetry.py tests/unit/test_sentry.py \
+	$(patsubst %,tests/integration/test_%.py,celery django_backend django_transactions fastapi fastapi_background \
+	fastapi_dependencies fastapi_routes flask outbox pytest_plugin sqlalchemy)
 
 .PHONY: test test-slow test-ci test-newest test-lowest test-release release-status ci-parallel slow-parallel slow-alone
-.PHONY: test-free-threaded test-macos test-windows venv-free-threaded
+.PHONY: test-lowest-integrations test-free-threaded test-macos test-windows venv-free-threaded
 .PHONY: venv-newest venv-lowest bytecode lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 
@@ -119,6 +124,12 @@ test-free-threaded: export PYTHON_GIL = 0
 test-newest test-lowest test-free-threaded: test-%: venv-%
 	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
 	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest $(REPORT) $(PARALLEL) -m "not release" $(COMPAT_TESTS)
+
+# Old libraries use what Python has deprecated since. The project's own tests require a newer pytest than users need.
+test-lowest-integrations: venv-lowest
+	.venv-lowest/bin/python $(PIP_INSTALL) --group integrations $(LOWEST_INTEGRATIONS)
+	.venv-lowest/bin/python -m pytest $(REPORT) $(PARALLEL) -o minversion=0 -W ignore::DeprecationWarning \
+	  -m "not slow and not release" $(INTEGRATION_TESTS)
 
 test-macos: $(INSTALLED)
 	$(BIN)/python -m tests.macos $(REPORT) $(PARALLEL) -m "not slow and not release" $(MACOS_TESTS)

@@ -23,6 +23,7 @@ from unittest.mock import patch
 import zhero
 from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
 from zhero.cli.parser import build_parser, commands_of
+from zhero.integrations import LOWEST_VERSIONS
 from zhero.settings.resolve import SETTINGS
 from zhero.tasks.batch_options import REFUSED_OPTIONS
 from zhero.tasks.job_options import JOB_OPTION_NAMES
@@ -261,7 +262,12 @@ def dashboard_routes() -> set[tuple[str, str]]:
     }
 
 
+def lowest_versions() -> str:
+    return table(("library", "lowest version"), [(f"`{name}`", version) for name, version in LOWEST_VERSIONS.items()])
+
+
 TABLES = {
+    "lowest versions": lowest_versions,
     "task options": task_options,
     "job options": job_options,
     "settings": settings,

@@ -28,6 +28,10 @@ from types import FunctionType, ModuleType
 from typing import Annotated, Any, Unpack, cast
 from urllib.parse import unquote
 
+from .integrations import require_version
+
+require_version("fastapi")
+
 from fastapi import APIRouter, Depends, HTTPException, Query, Request
 from fastapi.requests import HTTPConnection
 from fastapi.responses import Response, StreamingResponse

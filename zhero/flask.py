@@ -13,6 +13,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Unpack, cast
 
+from .integrations import require_version
+
+require_version("flask")
+
 from flask import Flask, Request, Response, current_app, request
 from flask.cli import ScriptInfo
 

@@ -16,6 +16,10 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
+from .integrations import require_version
+
+require_version("pytest")
+
 import pytest
 
 from .tasks.loader import load

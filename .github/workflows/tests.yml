@@ -101,6 +101,7 @@ jobs:
           - mutations-1
           - mutations-2
           - fuzz
+          - lowest-integrations
           - windows
     steps:
       - uses: actions/checkout@v4

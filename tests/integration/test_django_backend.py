@@ -225,6 +225,8 @@ from django.core.exceptions import ImproperlyConfigured
 for wrong in (["shop.tasks.add"], {"shop.tasks.add": 5}):
     with pytest.raises(ImproperlyConfigured, match="must map task paths to options"):
         zhero.django.Backend("default", {"OPTIONS": {"TASKS": wrong}})
+with pytest.raises(ImproperlyConfigured, match="the backend finds its tasks itself"):
+    zhero.django.Backend("default", {"OPTIONS": {"tasks": []}})
 backend = zhero.django.Backend("default", {"OPTIONS": {"enqueue_on_commit": "nodb"}})
 assert [warning.id for warning in backend.check()] == ["zhero.E002"]
 with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):

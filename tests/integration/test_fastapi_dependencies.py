@@ -23,6 +23,7 @@ import fastapi
 import pytest
 from fastapi import Depends, FastAPI, Header, Query, Request, Security
 from fastapi.encoders import jsonable_encoder
+from fastapi.security import SecurityScopes
 from fastapi.testclient import TestClient
 from pydantic import BaseModel
 from sqlalchemy import Engine, MetaData, StaticPool, create_engine, text
@@ -525,6 +526,30 @@ def wrapped() -> str:
     return get_url().upper()
 
 
+def get_scopes(granted: SecurityScopes) -> list[str]:
+    return granted.scopes
+
+
+def with_scopes(scopes: Any = Depends(get_scopes)) -> Any:
+    return scopes
+
+
+def with_other_scopes(
+    read: Any = Security(with_scopes, scopes=["read"]),
+    write: Any = Security(with_scopes, scopes=["write"]),
+    plain: Any = Depends(with_scopes),
+) -> Any:
+    return read, write, plain
+
+
+class Page(BaseModel):
+    size: int = 20
+
+
+def with_query_model(page: Annotated[Page, Query()]) -> Page:
+    return page
+
+
 NONE = inspect.Parameter.empty
 DECLARATIONS: dict[str, tuple[Any, Any]] = {
     "default value": (str, Depends(get_url)),
@@ -532,6 +557,8 @@ DECLARATIONS: dict[str, tuple[Any, Any]] = {
     "annotation and default": (Annotated[DataService, Depends()], None),
     "alias": (Database, NONE),
     "security": (str, Security(get_url, scopes=["read"])),
+    "security scopes": (Any, Security(with_other_scopes, scopes=["me"])),
+    "query model": (Any, Depends(with_query_model)),
     "async generator": (Connection, Depends(get_async)),
     "function scope": (Connection, Depends(get_plain, scope="function")),
     "class": (Service, Depends()),

@@ -6,6 +6,10 @@ Some of these names are internal to Celery, which is why the extra `celery` pins
 from importlib import import_module
 from typing import Any
 
+from ..integrations import require_version
+
+require_version("celery")
+
 TESTED_VERSIONS = ((5, 6), (5, 7))
 
 celery: Any = import_module("celery")

@@ -9,6 +9,10 @@ process that runs tasks but serves no requests.
 `docs/reference/django.md` has the rules for processes, connections, results, signals and tests.
 """
 
+from ..integrations import require_version
+
+require_version("django")
+
 from .backend import Backend, ImmediateBackend, get_hub
 from .commit import enqueue_on_commit, send_on_commit
 from .servers import asgi, wsgi

@@ -129,7 +129,7 @@ class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """A backend for Django's task framework that runs tasks on a zhero cluster.
 
-    `OPTIONS` accepts the arguments of `zhero.Node`, and four more keys:
+    `OPTIONS` accepts the arguments of `zhero.Node` apart from `tasks`, and four more keys:
 
     - `outbox`: Store jobs in the current transaction, in a table. The value is True or a database alias.
     - `enqueue_on_commit`: Whether a job that is enqueued inside `atomic` waits for the commit. The default is True.
@@ -165,6 +165,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             raise ImproperlyConfigured(
                 f'TASKS["{alias}"]["OPTIONS"]["native_tasks"] must be True or False, and belongs to the backend that '
                 f'runs native tasks, TASKS["{main_alias()}"]'
+            )
+        if "tasks" in options:
+            raise ImproperlyConfigured(
+                f'TASKS["{alias}"]["OPTIONS"]["tasks"]: the backend finds its tasks itself: define or import them in '
+                'the tasks.py of an installed application. The options of single tasks belong in "TASKS"'
             )
         try:
             self._process = process_of(options)

@@ -16,6 +16,7 @@ from typing import Annotated, Any, ForwardRef, NamedTuple, cast, get_args, get_o
 
 from ..codec.annotations import aliased_type
 from ..concurrency.loaded_modules import loaded_module
+from ..integrations import require_version
 from .functions import VARIADIC, AnyFunction
 
 Overrides = Mapping[Any, AnyFunction]
@@ -92,6 +93,8 @@ class Dependencies:
         self._parameters = {
             item.name: item for item in parameters if is_possible and _read(item, function).depends is not None
         }
+        if self._parameters:
+            require_version("fastapi")
         self._declarations: dict[str, _Declaration] = {}
         self.names = self._parameters.keys()
 
@@ -147,40 +150,54 @@ class _Planner:
     def __init__(self, overrides: Overrides) -> None:
         self.calls: list[Call] = []
         self._overrides = overrides
-        self._cached: dict[tuple[object, bool], int] = {}
+        self._cached: dict[tuple[object, bool, frozenset[str] | None], int] = {}
+        self._scoped: set[int] = set()  # the calls whose values can depend on the scopes of `Security`
 
-    def add(self, path: str, declaration: _Declaration, callers: tuple[object, ...] = ()) -> int:
+    def add(
+        self, path: str, declaration: _Declaration, callers: tuple[object, ...] = (), scopes: tuple[str, ...] = ()
+    ) -> int:
         """Add the calls that produce the value of a parameter, and return the position of the last one."""
         depends = declaration.depends
         original = declaration.hint if depends.dependency is None else depends.dependency
         _check(path, original, callers)
-        key = (original, depends.scope == "function")
-        if depends.use_cache and key in self._cached:
-            return self._cached[key]
+        # The options of `Depends` differ between the versions of FastAPI, and only `Security` has `scopes`.
+        lifetime, own_scopes = getattr(depends, "scope", None), getattr(depends, "scopes", None) or ()
+        ends_early, scopes = lifetime == "function", tuple(dict.fromkeys((*scopes, *own_scopes)))
+        plain_key, scoped_key = (original, ends_early, None), (original, ends_early, frozenset(scopes))
+        for key in (scoped_key,) if own_scopes else (plain_key, scoped_key):
+            if depends.use_cache and key in self._cached:
+                return self._cached[key]
         function = self._overrides.get(path, self._overrides.get(original, original))
         is_override = function is not original
         function = getattr(function, "__zhero_in_job__", function)
         if getattr(function, "__zhero_is_background__", None) is True:
             raise Unavailable(f"the dependency {path} {_BACKGROUND_REFUSAL}")
-        if depends.scope == "lifespan" and not is_override:
+        if lifetime == "lifespan" and not is_override:
             raise Unavailable(
                 f"the dependency {path} has scope='lifespan', and FastAPI gives its value only to requests: open the "
                 "resource in the lifespan that you pass as `around=`, and return it from an ordinary dependency"
             )
-        if getattr(depends, "max_concurrency", None) is not None:  # Older versions of FastAPI lack this option.
+        if getattr(depends, "max_concurrency", None) is not None:
             raise Unavailable(
                 f"the dependency {path} has max_concurrency, which limits only requests: declare it without that "
                 "option, and limit the jobs with a `zhero.Limit`"
             )
         inputs, constants = dict[str, int](), dict[str, Any]()
+        scopes_type, uses_scopes = loaded_module("fastapi.security").SecurityScopes, bool(own_scopes)
         for name, inner in _declarations_of(function).items():
             if inner.depends is not None:
-                inputs[name] = self.add(f"{path}.{name}", inner, (*callers, original))
+                inputs[name] = self.add(f"{path}.{name}", inner, (*callers, original), scopes)
+                uses_scopes |= inputs[name] in self._scoped
+            elif isinstance(inner.hint, type) and issubclass(inner.hint, scopes_type):
+                constants[name], uses_scopes = scopes_type([*scopes]), True
             elif (default := _default_of(inner, f"the dependency {path} ({_name_of(function)})", name)) is not _OMIT:
                 constants[name] = default
-        self.calls.append(Call(path, function, inputs, constants, key[1], is_override))
-        self._cached.setdefault(key, len(self.calls) - 1)
-        return len(self.calls) - 1
+        position = len(self.calls)
+        self.calls.append(Call(path, function, inputs, constants, ends_early, is_override))
+        self._cached.setdefault(scoped_key if uses_scopes else plain_key, position)
+        if uses_scopes:
+            self._scoped.add(position)
+        return position
 
 
 _OMIT = object()
@@ -205,7 +222,7 @@ def _default_of(declaration: _Declaration, subject: str, name: str) -> Any:
     fastapi, field = loaded_module("fastapi"), declaration.field
     if isinstance(declaration.hint, type) and issubclass(declaration.hint, fastapi.BackgroundTasks):
         raise Unavailable(f"the parameter {name} of {subject} {_BACKGROUND_REFUSAL}")
-    of_request = (fastapi.requests.HTTPConnection, fastapi.Response, loaded_module("fastapi.security").SecurityScopes)
+    of_request = (fastapi.requests.HTTPConnection, fastapi.Response)
     is_request = isinstance(declaration.hint, type) and issubclass(declaration.hint, of_request)
     # A missing header or cookie would mean something, such as an anonymous user, so its default value is not safe.
     if not is_request and (field is None or isinstance(field, type(fastapi.Query()))):
@@ -213,6 +230,9 @@ def _default_of(declaration: _Declaration, subject: str, name: str) -> Any:
             return _OMIT
         if field is not None and not field.is_required():
             return field.get_default(call_default_factory=True)
+        if field is not None and hasattr(declaration.hint, "model_validate"):
+            with suppress(ValueError):  # The model needs a query parameter.
+                return declaration.hint.model_validate({})
     if isinstance(declaration.hint, _Missing) and field is None:
         raise _Undefined(
             f"{subject} has the parameter {name}, whose annotation {declaration.hint.__name__} is not defined at the "
