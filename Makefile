@@ -125,10 +125,10 @@ test-newest test-lowest test-free-threaded: test-%: venv-%
 	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
 	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest $(REPORT) $(PARALLEL) -m "not release" $(COMPAT_TESTS)
 
-# Old libraries use what Python has deprecated since. The project's own tests require a newer pytest than users need.
+# Old libraries use what Python has deprecated since.
 test-lowest-integrations: venv-lowest
 	.venv-lowest/bin/python $(PIP_INSTALL) --group integrations $(LOWEST_INTEGRATIONS)
-	.venv-lowest/bin/python -m pytest $(REPORT) $(PARALLEL) -o minversion=0 -W ignore::DeprecationWarning \
+	.venv-lowest/bin/python -m pytest $(REPORT) $(PARALLEL) -W ignore::DeprecationWarning \
 	  -m "not slow and not release" $(INTEGRATION_TESTS)
 
 test-macos: $(INSTALLED)

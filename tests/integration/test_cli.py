@@ -575,17 +575,6 @@ def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypat
         assert node.stop() == 0
 
 
-def test_reload_option_applies_file_edits_and_survives_a_broken_file(project: Path, zhero: Shell) -> None:
-    with running(project, "--reload") as node:
-        assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
-        (project / "tasks" / "some.py").write_text(TASKS.replace("return a + b", "return a - b"))
-        until_sync(lambda: zhero("enqueue", "add", "-p", "a=1", "--wait") == "0\n", "the new code is not used")
-        (project / "tasks" / "some.py").write_text("def broken(:\n")
-        until_sync(lambda: "some.py" in node.log and "SyntaxError" in node.log, "the broken file is not named")
-        assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "0\n"
-        assert node.stop() == 0
-
-
 def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

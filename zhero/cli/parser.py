@@ -506,7 +506,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     _add_web(run, "--web", "serve the dashboard, /metrics, /live and /ready at this address")
     help_text = "file with a password for the dashboard; without it, the dashboard requires a token"
     run.add_argument("--web-password-file", type=Path, metavar="FILE", help=help_text)
-    run.add_argument("--reload", action="store_true", help="reload task files when they change")
+    run.add_argument("--reload", action="store_true", help="restart the process after each edit in the project")
     add_level_option(run)
     run.add_argument("--verbose", action="store_true", help="also log zhero's debug messages")
     _add_cluster(run)

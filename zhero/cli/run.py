@@ -9,7 +9,6 @@ import asyncio
 import importlib
 import logging
 import sys
-from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,24 +16,20 @@ from typing import Any
 
 from ..cluster.files import decode_text
 from ..cluster.secrets import check_permissions
-from ..diagnostics.logger import LOG
-from ..errors import ConfigError, TaskError, ZheroError
+from ..errors import ConfigError, ZheroError
 from ..hosting.child_process import fork_server_from
 from ..hosting.console_log import console_log, level_number, set_levels
+from ..hosting.reloading import restart_after_edits
 from ..hosting.serving import loop_factory, serve
 from ..hosting.watchdog import exit_when_stuck
 from ..node import Node
 from ..settings import resolve as settings
 from ..settings.fields import AUTO, NO_DATA
-from ..settings.process_kind import is_test
+from ..settings.process_kind import is_reloaded, is_test
 from ..system.init_process import continue_below_init
-from ..tasks.loader import Reloader, integration_tasks, load
-from ..tasks.task import Task
+from ..tasks.loader import integration_tasks, load
 from .output import print_notice
 from .parser import connection_settings
-
-RELOAD_INTERVAL_S = 0.5
-"""The interval between checks for changed task files."""
 
 PASSWORD_MIN_LENGTH = 12
 
@@ -42,6 +37,10 @@ PASSWORD_MIN_LENGTH = 12
 def run(args: argparse.Namespace) -> bool:
     """Run a node until it stops, and return whether all accepted jobs have survived."""
     continue_below_init()
+    if args.reload and not is_reloaded():
+        return restart_after_edits(
+            settings.resolve(tasks=args.tasks, durability="memory", durable_disk=False).tasks or ()
+        )
     with console_log():
         # A Celery application is imported outside the event loop, because its modules may use Django's ORM.
         made = None if args.celery is None else _make_node(args)
@@ -52,11 +51,11 @@ def run(args: argparse.Namespace) -> bool:
     return not lost
 
 
-async def _serve(args: argparse.Namespace, made: tuple[Node, Reloader | None] | None) -> int:
+async def _serve(args: argparse.Namespace, made: Node | None) -> int:
     password = None if args.web_password_file is None else _read_password(args.web_password_file)
     if password is not None and args.web is None:
         raise ConfigError("--web-password-file requires --web, which serves the dashboard")
-    node, reloader = made or _make_node(args)
+    node = made or _make_node(args)
     _set_levels(args)
     async with AsyncExitStack() as stack:
         stack.enter_context(exit_when_stuck(node))
@@ -68,8 +67,6 @@ async def _serve(args: argparse.Namespace, made: tuple[Node, Reloader | None] | 
             web = await stack.enter_async_context(DashboardServer(site, *args.web))
             # Printed, not logged: the application's log handlers must not receive the token.
             print(f"dashboard at {site.link(web.url)}", file=sys.stderr, flush=True)
-        if reloader is not None:
-            stack.callback(asyncio.ensure_future(_watch_task_files(node, reloader)).cancel)
         return await serve(node, drain_timeout=args.drain_timeout)
 
 
@@ -90,21 +87,8 @@ def _read_password(file: Path) -> str:
     return password
 
 
-async def _watch_task_files(node: Node, reloader: Reloader) -> None:
-    """Reload the node's tasks whenever their files change. If a reload fails, the old tasks stay in use."""
-    while True:
-        await asyncio.sleep(RELOAD_INTERVAL_S)
-        if reloader.changed():
-            try:
-                node.set_tasks(_with_integration_tasks(reloader.reload()))
-            except TaskError as error:
-                LOG.error("! task reload failed, keeping the old tasks: %s", error)
-            else:
-                LOG.info("· tasks reloaded")
-
-
-def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
-    """Create or import the node. With `--reload`, also return a reloader for its task files."""
+def _make_node(args: argparse.Namespace) -> Node:
+    """Create or import the node."""
     sys.path.insert(0, str(Path.cwd()))  # Let task files and the application import each other by module name.
     options: dict[str, Any] = {
         name: getattr(args, name)
@@ -119,28 +103,19 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
         if is_unset and not is_test():  # A test cluster has a journal only on request.
             options["data_dir"] = AUTO
         if args.celery is not None:
-            return _make_celery_node(args, options), None
-        default = (Path("tasks"),) if args.reload or Path("tasks").exists() else ()  # A node needs no tasks.
+            return _make_celery_node(args, options)
+        default = (Path("tasks"),) if Path("tasks").exists() else ()  # A node needs no tasks.
         paths = settings.resolve(tasks=args.tasks).tasks or default
-        reloader = Reloader(paths) if args.reload else None
-        options["tasks"] = _with_integration_tasks(load(paths) if reloader is None else reloader.load())
-        return Node(**options, drain_timeout=args.drain_timeout), reloader
+        # The loaded modules can declare further tasks through an integration, such as FastAPI's lifespan.
+        options["tasks"] = [*load(paths), *integration_tasks.values()]
+        return Node(**options, drain_timeout=args.drain_timeout)
     conflicting = [name for name, value in {**options, "celery": args.celery}.items() if value is not None]
     if conflicting:
         raise ConfigError(f"--{conflicting[0]} cannot be used with {args.node}, because that node has its own settings")
-    if args.reload:
-        raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
-    return import_node(args.node), None
-
-
-def _with_integration_tasks(loaded: Iterable[Task]) -> list[Task]:
-    """Add the tasks that the loaded modules have declared through an integration, such as FastAPI's lifespan."""
-    return [*loaded, *integration_tasks.values()]
+    return import_node(args.node)
 
 
 def _make_celery_node(args: argparse.Namespace, options: dict[str, Any]) -> Node:
-    if args.reload:
-        raise ConfigError("--reload works only with task folders (--tasks), and not with --celery")
     if find_spec("celery") is None:
         raise ConfigError("--celery needs Celery: install zhero with the extra `celery`")
     from ..celery.nodes import CeleryNode  # Imported late: Celery is optional.

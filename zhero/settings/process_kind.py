@@ -34,6 +34,8 @@ Its name does not start with `ZHERO_`, because that prefix is reserved for setti
 """
 PYTEST_RUN_VARIABLE = "_ZHERO_PYTEST_RUN"
 """The same for pytest, on a system that does not show which process has set `PYTEST_VERSION`."""
+RELOADED_VARIABLE = "_ZHERO_RELOADED"
+"""The environment variable that marks the child process of `--reload`."""
 
 
 def is_test() -> bool:
@@ -118,6 +120,11 @@ def django_command() -> str | None:
     return (sys.argv[1:2] or [""])[0] if _program_name() in DJANGO_PROGRAMS else None
 
 
+def is_reloaded() -> bool:
+    """Return whether the option `--reload` of zhero has started this process, which must then run the node."""
+    return RELOADED_VARIABLE in os.environ
+
+
 def is_reloader() -> bool:
     """Return whether this process is the auto-reloader of a development server, such as `manage.py runserver`.
 
@@ -131,17 +138,19 @@ def is_reloader() -> bool:
     # `app.run(debug=True)` turns a running process into a reloader. Only such a process imports this module.
     if WERKZEUG_RELOADER_MODULE in sys.modules:
         return True
+    if django_command() == "zhero":
+        return "--reload" in arguments and not is_reloaded()
     if _program_name() in DJANGO_PROGRAMS:
         return django_command() in DJANGO_SERVERS and "--noreload" not in arguments
     return _is_flask_in_development() and "--no-reload" not in arguments
 
 
 def is_development_server() -> bool:
-    """Return whether this process serves requests during development, and is therefore restarted often.
+    """Return whether this process serves requests or runs jobs during development, and is therefore restarted often.
 
     The answer can be wrong while `multiprocessing` is still importing the main module.
     """
-    if django_command() in DJANGO_SERVERS or _is_flask_in_development():
+    if is_reloaded() or django_command() in DJANGO_SERVERS or _is_flask_in_development():
         return True
     if os.environ.get("WERKZEUG_RUN_MAIN") == "true" and "WERKZEUG_SERVER_FD" in os.environ:  # `app.run(debug=True)`
         return True

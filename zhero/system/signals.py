@@ -54,6 +54,22 @@ def pass_on_stop(child: subprocess.Popen[bytes]) -> None:
         child.terminate()
 
 
+def start_stoppable(command: list[str], variables: dict[str, str]) -> subprocess.Popen[bytes]:
+    """Start a child that shares this process's terminal, and that `request_stop` can stop."""
+    if sys.platform == "win32":  # Ctrl-Break can be sent only to a whole group.
+        return subprocess.Popen(command, env=variables, creationflags=subprocess.CREATE_NEW_PROCESS_GROUP)
+    return subprocess.Popen(command, env=variables)
+
+
+def request_stop(child: subprocess.Popen[bytes]) -> None:
+    """Ask a child from `start_stoppable` to stop gracefully, unless it has exited."""
+    if sys.platform == "win32":
+        if child.poll() is None:
+            child.send_signal(signal.CTRL_BREAK_EVENT)
+    else:
+        child.terminate()
+
+
 def has_alarm() -> bool:
     """Return whether this process has set an alarm signal."""
     return sys.platform != "win32" and signal.getitimer(signal.ITIMER_REAL)[0] > 0

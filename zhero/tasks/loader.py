@@ -1,4 +1,4 @@
-"""Discovery of tasks in folders, files, modules and lists, and reloading of changed files.
+"""Discovery of tasks in folders, files, modules and lists.
 
 A folder is searched recursively for `.py` files, in sorted order. Hidden files and folders, `__pycache__` and
 `__main__.py` are skipped.
@@ -13,7 +13,6 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import inspect
-import linecache
 import os
 import sys
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
@@ -21,7 +20,7 @@ from contextlib import contextmanager
 from hashlib import blake2b
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import CodeType, LazyImportType, ModuleType, SimpleNamespace
+from types import LazyImportType, ModuleType, SimpleNamespace
 from typing import Any, TypeGuard, cast
 
 from ..core.lazy_dataclass import dataclass
@@ -30,9 +29,6 @@ from .decorator import DICT_FORM_FIELDS, task_from
 from .function_names import LOADER_PREFIX
 from .task import Task
 from .template import definition_of
-
-FileStamp = tuple[int, int]
-"""The modification time, in nanoseconds, and the size of a file. If either value changes, the file has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,49 +206,19 @@ def _synthetic_name(file: Path) -> str:
     return f"{LOADER_PREFIX}{digest}_{file.stem}"
 
 
-class _UncachedLoader(SourceFileLoader):
-    """A module loader that always compiles the source file, and ignores cached bytecode."""
-
-    def get_code(self, fullname: str) -> CodeType:
-        # Python considers cached bytecode valid if the source file has the same size and the same modification time in
-        # seconds. A quick edit may change neither value, and Python would then run the old code.
-        return self.source_to_code(self.get_data(self.path), self.path)
-
-
 def _execute(name: str, file: Path) -> ModuleType:
-    """Execute a file as a new module, and store the module in `sys.modules` under `name`.
-
-    If the file raises an exception, restore the previous entry of `sys.modules`.
-    """
+    """Execute a file as a new module, and keep the module in `sys.modules` under `name` unless it raises."""
     package = [str(file.parent)] if file.name == "__init__.py" else None
-    loader: Any = _UncachedLoader(name, str(file))  # mypy's stubs demand `load_module`, which Python has removed.
+    loader: Any = SourceFileLoader(name, str(file))  # mypy's stubs demand `load_module`, which Python has removed.
     spec = importlib.util.spec_from_file_location(name, file, loader=loader, submodule_search_locations=package)
     assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    old = sys.modules.get(name)
-    sys.modules[name] = module
+    sys.modules[name] = module = importlib.util.module_from_spec(spec)
     try:
-        spec.loader.exec_module(module)
+        loader.exec_module(module)
     except BaseException:
-        _register_module(name, old)
-        raise
-    _register_module(name, module)
-    return module
-
-
-def _register_module(name: str, module: ModuleType | None) -> None:
-    """Store a module in `sys.modules` under `name`, and as an attribute of its parent package.
-
-    If `module` is None, remove `name` from `sys.modules` instead.
-    """
-    package, _, last = name.rpartition(".")
-    if module is None:
         sys.modules.pop(name, None)
-        return
-    sys.modules[name] = module
-    if package in sys.modules:
-        setattr(sys.modules[package], last, module)
+        raise
+    return module
 
 
 # --- finding tasks in a module ----------------------------------------------------------------------------------------
@@ -336,97 +302,5 @@ def _is_defined_in(module: ModuleType, value: object) -> bool:
     )
 
 
-# --- reloading ----------------------------------------------------------------------------------------------------
-
-
 integration_tasks: dict[str, Task] = {}
 """The tasks that an integration adds to the application's nodes, by name. A separate worker must have them too."""
-
-
-class Reloader:
-    """A loader of task files that can detect changes and reload the changed files.
-
-    Reloading creates a new module object and leaves the old module unchanged, so running jobs keep their old code.
-
-    Args:
-        source: The path of a folder or file, or several paths.
-        base: The folder against which relative paths are resolved. Defaults to the working directory.
-    """
-
-    def __init__(self, source: str | Path | Iterable[str | Path], *, base: Path | None = None) -> None:
-        sources = [source] if isinstance(source, str | Path) else list(source)
-        self._paths = [(base or Path.cwd()) / path for path in sources]
-        self._stamps: dict[Path, FileStamp] = {}
-        self._found: dict[Path, list[_FoundTask]] = {}
-        # Files that have changed but have not been reloaded successfully yet.
-        self._stale: set[Path] = set()
-
-    def load(self) -> list[Task]:
-        """Load all files for the first time, and return their tasks.
-
-        Raises:
-            TaskInvalid: A definition is invalid, or a file cannot be imported.
-            TaskDuplicate: Two tasks have the same name.
-        """
-        for path in self._paths:
-            _require_path(path)
-        self._stamps = self._scan()
-        found = {file: list(_tasks_in_file(file, _import(file))) for file in self._stamps}
-        tasks = _deduplicate(entry for entries in found.values() for entry in entries)
-        self._found = found
-        return tasks
-
-    def changed(self) -> set[Path]:
-        """Return the files that were added, modified or removed since the last `load` or `reload`."""
-        stamps = self._scan()
-        return {file for file in stamps.keys() | self._stamps.keys() if stamps.get(file) != self._stamps.get(file)}
-
-    def reload(self) -> list[Task]:
-        """Reload the changed files, and return all tasks.
-
-        If this fails, the previous modules stay in place, and the next call retries every changed file.
-
-        Raises:
-            TaskInvalid: A definition is invalid, or a file cannot be imported.
-            TaskDuplicate: Two tasks have the same name.
-        """
-        stamps = self._scan()
-        self._stale |= {
-            file for file, stamp in stamps.items() if stamp != self._stamps.get(file) or file not in self._found
-        }
-        self._stale &= stamps.keys()
-        self._stamps = stamps
-        linecache.checkcache()
-        before = dict(sys.modules)
-        executed: list[ModuleType] = []
-        found = {file: self._found[file] for file in stamps.keys() - self._stale}
-        try:
-            for file in sorted(self._stale):
-                executed.append(self._reimport(file))
-                found[file] = list(_tasks_in_file(file, executed[-1]))
-            tasks = _deduplicate(entry for file in stamps for entry in found[file])
-        except BaseException:
-            for module in executed:
-                _register_module(module.__name__, before.get(module.__name__))
-            raise
-        self._found = found
-        self._stale.clear()
-        return tasks
-
-    def _reimport(self, file: Path) -> ModuleType:
-        for name in (*_module_names(file), _synthetic_name(file)):
-            if name in sys.modules and _is_module_of(sys.modules[name], file):
-                with _report_as_invalid(file):
-                    return _execute(name, file)
-        return _import(file)
-
-    def _scan(self) -> dict[Path, FileStamp]:
-        stamps: dict[Path, FileStamp] = {}
-        for path in self._paths:
-            for file in _list_files(path):
-                try:
-                    stat = file.stat()
-                except FileNotFoundError:  # deleted since the folder was listed
-                    continue
-                stamps[file] = (stat.st_mtime_ns, stat.st_size)
-        return stamps

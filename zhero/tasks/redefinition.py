@@ -2,9 +2,6 @@
 
 A function is defined again when a notebook cell is run again or a module is reloaded. The node then uses the new code
 for the next job. In all other cases, defining a task has no effect on any node.
-
-`zhero run --reload` does not use this module. That command replaces tasks only after it has loaded the whole changed
-file as a new module.
 """
 
 import inspect

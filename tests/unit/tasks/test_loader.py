@@ -1,8 +1,7 @@
-"""Tests of task discovery in folders, modules and lists, and of reloading after an edit."""
+"""Tests of task discovery in folders, modules and lists."""
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import itertools
 import os
@@ -17,7 +16,7 @@ import pytest
 from tests.support.fake_hub import handler_of
 from zhero.errors import TaskDuplicate, TaskInvalid
 from zhero.tasks.decorator import task
-from zhero.tasks.loader import Reloader, load
+from zhero.tasks.loader import load
 from zhero.tasks.task import Task
 from zhero.tasks.template import definition_of
 
@@ -94,9 +93,8 @@ def test_hidden_compiled_and_non_python_files_are_skipped(tmp_path: Path) -> Non
 
 
 def test_missing_folder_is_refused(tmp_path: Path) -> None:
-    for call in (lambda: load(tmp_path / "tasks"), Reloader("tasks", base=tmp_path).load):
-        with pytest.raises(TaskInvalid, match="there is no tasks folder or file"):
-            call()
+    with pytest.raises(TaskInvalid, match="there is no tasks folder or file"):
+        load(tmp_path / "tasks")
 
 
 def test_relative_folder_and_single_file_can_be_loaded(tmp_path: Path) -> None:
@@ -344,123 +342,6 @@ def test_invalid_definition_error_names_its_module() -> None:
     module.__dict__["tick"] = {**DICT_FORM, "frequency": 5}
     with pytest.raises(TaskInvalid, match=r"^module mine: task dict: frequency=5"):
         load(module)
-
-
-# --- reloading ---
-
-
-def result_of(tasks: list[Task], name: str) -> Any:
-    return handler_of(next(loaded for loaded in tasks if loaded.name == name)).call({})
-
-
-@pytest.fixture(params=["importable", "not-importable"])
-def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A tasks folder, once with an importable name and once without."""
-    if request.param == "importable":
-        monkeypatch.syspath_prepend(str(tmp_path))
-        return tmp_path / "tasks"
-    return tmp_path / "my-tasks"
-
-
-def test_edited_file_is_detected_and_reloaded(folder: Path) -> None:
-    file = write(folder / "one.py", one_task("one", "return 1"))
-    write(folder / "two.py", one_task("two", "return 2"))
-    reloader = Reloader(folder)
-    old = reloader.load()
-    assert reloader.changed() == set()
-    write(file, one_task("one", "return 9"))
-    assert reloader.changed() == {file}
-    new = reloader.reload()
-    assert reloader.changed() == set()
-    assert (result_of(new, "one"), result_of(new, "two")) == (9, 2)
-    assert result_of(old, "one") == 1  # the old task still works for running jobs
-    assert next(item for item in new if item.name == "two") is next(item for item in old if item.name == "two")
-
-
-def test_file_edited_within_the_same_second_is_reloaded(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "dont_write_bytecode", False)
-    file = write(app / "tasks" / "one.py", one_task("one", "return 1"))
-    reloader = Reloader("tasks")
-    reloader.load()
-    seconds = int(file.stat().st_mtime)
-    file.write_text(HEAD + one_task("one", "return 9"))
-    os.utime(file, ns=(0, seconds * 10**9 + 5))
-    assert reloader.changed() == {file}
-    assert result_of(reloader.reload(), "one") == 9
-
-
-def test_application_imports_the_reloaded_module(app: Path) -> None:
-    file = write(app / "tasks" / "one.py", one_task("one"))
-    reloader = Reloader("tasks")
-    reloader.load()
-    write(file, one_task("one", "return 9"))
-    (new,) = reloader.reload()
-    assert sys.modules["tasks.one"].one is new
-    assert sys.modules["tasks"].one is sys.modules["tasks.one"]
-
-
-def test_reload_picks_up_added_and_removed_files(folder: Path) -> None:
-    file = write(folder / "one.py", one_task("one"))
-    reloader = Reloader([folder])
-    reloader.load()
-    new = write(folder / "sub" / "two.py", one_task("two"))
-    file.unlink()
-    assert reloader.changed() == {file, new}
-    assert names(reloader.reload()) == ["two"]
-    assert reloader.changed() == set()
-
-
-@pytest.mark.parametrize("broken", ["def one(:\n", "1 / 0\n", "@task(frequency=5)\ndef one(): ...\n", one_task("two")])
-def test_failed_reload_keeps_the_previous_version_of_all_tasks(broken: str, app: Path) -> None:
-    one = write(app / "tasks" / "one.py", one_task("one", "return 1"))
-    write(app / "tasks" / "two.py", one_task("two", "return 2"))
-    alone = write(app / "tasks" / "also.py", one_task("also", "return 3"))
-    reloader = Reloader("tasks")
-    old = reloader.load()
-    modules = {name: sys.modules[name] for name in ("tasks.one", "tasks.two", "tasks.also")}
-
-    write(alone, one_task("also", "return 33"))
-    write(one, broken)
-    with pytest.raises((TaskInvalid, TaskDuplicate), match=r"one\.py"):
-        reloader.reload()
-    assert reloader.changed() == set()
-    assert {name: sys.modules[name] for name in modules} == modules
-    assert [result_of(old, name) for name in ("one", "two", "also")] == [1, 2, 3]
-
-    write(one, one_task("one", "return 11"))
-    assert reloader.changed() == {one}
-    new = reloader.reload()
-    assert [result_of(new, name) for name in ("one", "two", "also")] == [11, 2, 33]
-
-
-def test_reload_succeeds_after_broken_file_is_removed(folder: Path) -> None:
-    write(folder / "one.py", one_task("one"))
-    reloader = Reloader(folder)
-    reloader.load()
-    broken = write(folder / "two.py", "1 / 0\n")
-    with pytest.raises(TaskInvalid):
-        reloader.reload()
-    broken.unlink()
-    assert reloader.changed() == {broken}
-    assert names(reloader.reload()) == ["one"]
-
-
-def test_running_coroutine_keeps_its_old_code(folder: Path) -> None:
-    code = "@task\nasync def one(go):\n    await go.wait()\n    return value()\ndef value():\n    return {}\n"
-    file = write(folder / "one.py", code.format(1))
-    reloader = Reloader(folder)
-    (old,) = reloader.load()
-
-    async def main() -> tuple[int, int]:
-        go = asyncio.Event()
-        running = asyncio.ensure_future(definition_of(old).call({"go": go}, None))
-        await asyncio.sleep(0)
-        write(file, code.format(9))
-        (new,) = reloader.reload()
-        go.set()
-        return await running, await definition_of(new).call({"go": go}, None)
-
-    assert asyncio.run(main()) == (1, 9)
 
 
 def test_lazily_imported_task_is_loaded_but_a_lazy_module_is_not(tmp_path: Path, monkeypatch) -> None:

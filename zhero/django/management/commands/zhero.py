@@ -6,8 +6,11 @@ from typing import Any
 from zhero.django.backend import Backend, configured_processes
 from zhero.django.contract import BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
+from zhero.errors import ConfigError
 from zhero.hosting.console_log import add_level_option, console_log, level_number, set_levels
+from zhero.hosting.reloading import restart_after_edits
 from zhero.hosting.serving import run
+from zhero.settings.process_kind import is_reloaded
 from zhero.system.init_process import continue_below_init
 
 from ...backend import process_for
@@ -24,7 +27,21 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
             default="default",
             help="name of the backend in the TASKS setting; if omitted, `default` is used",
         )
+        parser.add_argument("--reload", action="store_true", help="restart the process after each edit in the project")
         add_level_option(parser)
+
+    def execute(self, *args: Any, **options: Any) -> None:
+        """Run the command. With `--reload`, only the child runs Django's checks, so that an error waits for an edit."""
+        if not options.get("reload") or is_reloaded():
+            super().execute(*args, **options)  # pyright: ignore[reportUnknownMemberType]
+            return
+        continue_below_init()
+        try:
+            has_ended_cleanly = restart_after_edits()
+        except ConfigError as error:
+            raise CommandError(str(error)) from None
+        if not has_ended_cleanly:
+            raise CommandError("the process that ran the tasks did not stop cleanly")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run this process's node until it stops. Tasks that enqueue further jobs use the same node.
