@@ -37,6 +37,10 @@ class Channel(ABC):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call, and return a future of its reply."""
 
+    def ask_awaited(self, call: Call) -> concurrent.futures.Future[Answer]:
+        """Like `ask_soon`, for a caller that will wait for the future without blocking an event loop."""
+        return self.ask_soon(call)
+
     def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
         """Send a call. Await the result at once to get its reply, which can be a refusal.
 

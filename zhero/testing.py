@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -29,8 +29,8 @@ from .concurrency.background import call_on_loop
 from .concurrency.blocking import result_of, running_loop
 from .core.limits import DURATION_MAX_MS
 from .core.schema.ids import display_id
-from .core.schema.requests import Answer, Call, Enqueue, ReadMail, SaveCheckpoint
-from .core.schema.stored_as_jobs import MESSAGE_TASK
+from .core.schema.requests import Answer, AwaitResult, Call, Enqueue, FindJob, ReadMail, SaveCheckpoint
+from .core.schema.stored_as_jobs import MESSAGE_TASK, stores_records
 from .core.schema.timestamps import deadline_after
 from .core.schema.values import Run, TaskSpec
 from .errors import ConfigError, ParamsInvalid, TaskNotFound
@@ -41,10 +41,13 @@ from .node import Node, substitutes
 from .replay_check import ReplayCheck, ReplayFailure, next_runs
 from .runtime.clock import Clock
 from .runtime.driver import Driver
+from .runtime.execution.application_loop import call_on_application_loop
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.children.frameworks import Describer, describer_of
+from .runtime.execution.children.hooks import call_after_hooks
 from .runtime.execution.context import RUNNING, StepSettings
 from .runtime.execution.django_connections import TestConnections, is_async_test_method, is_in_transaction
+from .runtime.execution.handlers import Handler
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .tasks.django_backend import django_project
@@ -72,6 +75,8 @@ SUSPENSION_MS = 5
 """How much later than its sleep a suspended job can become due, because each conversion of the delay rounds up."""
 EVENTS_MAX_COUNT = 1_000_000
 LIST_TIMEOUT_S = 10.0
+EAGER_TASKS_MAX_COUNT = 50
+"""With more tasks than this, a test node prepares a task only when the test uses it. Each use has a cost of its own."""
 
 
 class TestNode(Node):
@@ -101,8 +106,10 @@ class TestNode(Node):
             The call does not wait for jobs that are due later. Rate limits do not apply.
         replay: If True, a job starts again after each durable step, as it could after a crash. An effect outside a step
             then happens several times, and an argument that differs between runs raises `StepChanged`.
+        processes: If False, tasks with `executor="process"` run in the test's own process, so that patches reach them.
 
     Attributes:
+        processes: As the argument. A test with a fixture can assign it.
         inline_timeout: How long an inline enqueue call waits for the jobs before it raises `TimeoutError`, as a
             `Duration`. The default is 10 seconds. A test with slower jobs can assign a higher value.
     """
@@ -120,8 +127,12 @@ class TestNode(Node):
         middleware: Iterable[MiddlewareLike] = (),
         inline: bool = False,
         replay: bool = False,
+        processes: bool = True,
     ) -> None:
         self._replay = replay
+        self._processes = processes
+        self._stubs: dict[str, Callable[[dict[str, Any]], Any]] = {}
+        self._used_names: set[str] | None = set()  # None once every task is active
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
         self.inline_timeout = 10
@@ -161,6 +172,7 @@ class TestNode(Node):
         """
         test_thread = CallerThread()
         super().start()
+        self._test_channel.async_test_thread_id = threading.get_ident() if running_loop() else None
         if self._test_channel.test_thread is None:
             self._test_channel.test_thread = test_thread
             driver = self._running()
@@ -169,12 +181,11 @@ class TestNode(Node):
     def _start_for_async_test(self) -> None:
         """Start the node so that plain functions run in worker threads, because the test's thread has a loop."""
         super().start()
+        self._test_channel.async_test_thread_id = threading.get_ident()
         self._running().use_test_connections(TestConnections(is_async=True))
 
     def _create_channel(self) -> NodeChannel:
-        self._test_channel = _TestChannel(
-            self._lifecycle, self if self._inline else None, self._start_at_ms is not None
-        )
+        self._test_channel = _TestChannel(self._lifecycle, self, self._inline, self._start_at_ms is not None)
         return self._test_channel
 
     @property
@@ -236,6 +247,109 @@ class TestNode(Node):
             if (has_project or self._tasks.keys() <= self._builtin_names) and (nodes := _application_nodes()):
                 self._adopt(nodes[-1])
 
+    # --- how jobs run ---------------------------------------------------------------------------------------------
+
+    def _active(self, tasks: dict[str, Task]) -> dict[str, Task]:
+        if (used := self._used_names) is None or len(tasks) <= EAGER_TASKS_MAX_COUNT:
+            return tasks
+        return {name: task for name, task in tasks.items() if name in used or not definition_of(task).is_standalone}
+
+    def _activate_for(self, call: Call) -> None:
+        """Activate the tasks that a call may need, before the engine receives it."""
+        if len(self._by_any_name) <= EAGER_TASKS_MAX_COUNT:
+            return
+        with self._tasks_lock:
+            used = self._used_names
+            if used is not None and type(call) not in (AwaitResult, FindJob, SaveCheckpoint):
+                task = self._find_task(call.task) if type(call) is Enqueue else None
+                # Any other call, such as a workflow or a dynamic schedule, can involve any task.
+                if task is None or not _needs_only_itself(task) or len(used) >= EAGER_TASKS_MAX_COUNT:
+                    self._used_names = None
+                    self._update_handlers()
+                elif task.name not in used:
+                    used.add(task.name)
+                    self._update_handlers()
+            if self._running().is_on_loop:  # Another thread may just have activated the task.
+                self._install_tasks()
+
+    def _update_handlers(self) -> None:
+        with self._tasks_lock:
+            self._publish_tasks(self._create_handlers(self._by_any_name))
+
+    def _create_handlers(self, named: dict[str, Task]) -> dict[str, Handler]:
+        return {name: self._adapt(handler) for name, handler in super()._create_handlers(named).items()}
+
+    def _adapt(self, handler: Handler) -> Handler:
+        if (stub := self._stubs.get(handler.name)) is not None:
+            return replace(handler, mode="async", call=stub, source=None)
+        if handler.mode == "process" and not self._processes:
+            return replace(handler, mode="thread", call=partial(call_after_hooks, handler.call), source=None)
+        if handler.mode == "async" and not stores_records(handler.name):
+            return replace(handler, call=partial(call_on_application_loop, self._usable_loop, handler.call))
+        return handler
+
+    def _application_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return the loop on which the application has entered its node, or else that of an async test."""
+        if self not in test_nodes:
+            return None
+        loops = [self._test_channel.test_loop, *[node._entered_on for node in _application_nodes()]]
+        return next((loop for loop in reversed(loops) if loop is not None and loop.is_running()), None)
+
+    def _usable_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Implements `FindLoop`."""
+        loop = self._application_loop()
+        return None if loop in self._test_channel.blocked_loops or loop is self._running().loop else loop
+
+    async def _drain_for(self, node: Node) -> None:
+        # The application's shutdown code is about to close what the jobs use.
+        driver = self._driver
+        if node._entered_on is not None and driver is not None and self.state == "running" and not RUNNING.get(None):
+            idle = self._wait_until_idle(driver, timeout_s(self.inline_timeout) or 0)
+            with suppress(TimeoutError):
+                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(idle, driver.loop))
+        node._entered_on = None
+
+    @property
+    def processes(self) -> bool:
+        """Whether tasks with `executor="process"` run in child processes, as in production."""
+        return self._processes
+
+    @processes.setter
+    def processes(self, uses_processes: bool) -> None:
+        self._processes = uses_processes
+        self._update_handlers()
+
+    def stub(self, task: str | Task, *, returns: object = None) -> None:
+        """Make the jobs of a task succeed with a fixed result, without its function, dependencies or middleware.
+
+        Args:
+            task: A task or its name. A task that the node lacks is added to it.
+            returns: The result of each job.
+
+        Raises:
+            TaskNotFound: The node has no task with this name.
+            ParamsInvalid: The task is one of Django or Celery, or `returns` cannot be encoded as its result.
+        """
+        if not isinstance(cast("object", task), str | Task):
+            raise ParamsInvalid(f"stub({task!r}): pass a task of zhero or its name, or patch what the function calls")
+        template = template_for(task, None)
+        if self in test_nodes:
+            self._find_in_application(template)
+        if isinstance(task, Task) and self._find_task(task.name) is None:
+            self._add_tasks([task])
+        found = self._require_task(template.task)
+        if type(found).__module__.startswith(("zhero.django", "zhero.celery")) or hasattr(
+            definition_of(found).function, "__zhero_parameters__"
+        ):
+            raise ParamsInvalid(f"stub({task!r}): Django or Celery stores this result: patch what the function calls")
+        self._stubs[found.name] = definition_of(found).stub(returns)
+        self._update_handlers()
+
+    def _require_task(self, name: str) -> Task:
+        if (task := self._find_task(name)) is None:
+            raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
+        return task
+
     def _step_settings(self) -> StepSettings:
         return StepSettings(True, self._replay, self._test_channel.time_of_day_ms() - time.time_ns() // 1_000_000)
 
@@ -285,6 +399,7 @@ class TestNode(Node):
         """
         driver = self._running()
         if not driver.is_on_loop:
+            self._test_channel.note_loop()
             self._find_schedules()
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         append_count, began_ms = self._test_channel.append_count, driver.clock.now_ms()
@@ -348,9 +463,7 @@ class TestNode(Node):
         template = template_for(name, None)
         if self in test_nodes:
             self._find_in_application(template)
-        if (task := self._find_task(template.task)) is None:
-            known = ", ".join(sorted(self.tasks)) or "none"
-            raise TaskNotFound(f"no task is named {template.task!r}; this node has: {known}")
+        task = self._require_task(template.task)
         return [dict(job.params) for job in self._jobs_in_order() if job.name in definition_of(task).names]
 
     def _jobs_in_order(self) -> list[JobView]:
@@ -407,21 +520,28 @@ class _TestChannel(NodeChannel):
     """The channel of a test node, which records the calls and uses the node's clock.
 
     Args:
-        inline_node: The node, if an enqueue call must wait until its jobs have run.
+        is_inline: Whether an enqueue call must wait until its jobs have run.
         has_own_time: Whether `run_at` is compared with the node's clock instead of the real time.
 
     Attributes:
         append_count: The number of times that jobs have saved durable steps.
+        async_test_thread_id: The thread of an async test, or None.
+        blocked_loops: The event loops that a synchronous call to the node is blocking.
         enqueue_order: The ids of the enqueued jobs, as an ordered set. Custom ids do not show their order.
         pending_calls: The number of unanswered calls, by the id of the calling job.
+        test_loop: The event loop of an async test, once the test has made a call.
         test_thread: The thread of a synchronous test, which runs synchronous jobs while it waits.
     """
 
-    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool) -> None:
+    def __init__(self, lifecycle: Lifecycle, node: TestNode, is_inline: bool, has_own_time: bool) -> None:
         super().__init__(lifecycle)
         self.append_count = 0
-        self._inline_node = inline_node
-        self.is_inline = inline_node is not None
+        self._node = node
+        self._inline_node = node if is_inline else None
+        self.is_inline = is_inline
+        self.async_test_thread_id: int | None = None
+        self.test_loop: asyncio.AbstractEventLoop | None = None
+        self.blocked_loops: list[asyncio.AbstractEventLoop | None] = []
         self._has_own_time = has_own_time
         self._lock = threading.Lock()
         self.enqueue_order: dict[str, None] = {}
@@ -452,8 +572,29 @@ class _TestChannel(NodeChannel):
             self._inline_node.advance_sync(timeout=self._inline_node.inline_timeout)
         return future
 
+    def ask_awaited(self, call: Call) -> concurrent.futures.Future[Answer]:
+        if self.is_inline and running_loop() is not None:  # An inline `ask_soon` would block the loop of the job.
+            self.note_loop()
+            return asyncio.run_coroutine_threadsafe(self.ask(call), self.running().loop)
+        return self.ask_soon(call)
+
     def wait[T](self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        return future.result(timeout) if self.test_thread is None else self.test_thread.wait(future, timeout)
+        self.blocked_loops.append(loop := running_loop())
+        try:
+            return future.result(timeout) if self.test_thread is None else self.test_thread.wait(future, timeout)
+        finally:
+            self.blocked_loops.remove(loop)
+
+    def waiting(self) -> AbstractAsyncContextManager[None]:
+        driver = self.running()
+        if driver.is_on_loop or RUNNING.get(None) is None or running_loop() is not self._node._application_loop():
+            return super().waiting()
+        return _entered_on(driver.loop, driver.waiting())  # As in production, the waiting job frees its slot.
+
+    def note_loop(self) -> None:
+        """If the caller is an async test, remember its event loop."""
+        if threading.get_ident() == self.async_test_thread_id and RUNNING.get(None) is None:
+            self.test_loop = running_loop() or self.test_loop
 
     def run_sync[T](self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
         if not needs_loop and is_in_transaction():  # An enqueue must see the transaction of this thread.
@@ -468,6 +609,8 @@ class _TestChannel(NodeChannel):
 
     def _record(self, call: Call) -> str:
         """Record a call, and return the id of the job that makes it, or an empty string outside a job."""
+        self.note_loop()
+        self._node._activate_for(call)
         running = RUNNING.get(None)
         job_id = "" if running is None else display_id(running.run.job, running.run.header.key)
         if isinstance(call, Enqueue):
@@ -491,6 +634,25 @@ class _TestChannel(NodeChannel):
                 del self.pending_calls[job_id]
 
 
+@asynccontextmanager
+async def _entered_on(
+    loop: asyncio.AbstractEventLoop, manager: AbstractAsyncContextManager[None]
+) -> AsyncGenerator[None]:
+    """Enter and exit a context manager on another event loop."""
+    stack = AsyncExitStack()
+    asyncio.run_coroutine_threadsafe(stack.enter_async_context(manager), loop)
+    try:
+        yield
+    finally:
+        await asyncio.shield(asyncio.wrap_future(asyncio.run_coroutine_threadsafe(stack.aclose(), loop)))
+
+
+def _needs_only_itself(task: Task) -> bool:
+    """Return whether the jobs of a task need no other task, and no children, which a later activation would restart."""
+    definition = definition_of(task)
+    return not (stores_records(task.name) or definition.options.on_failure or definition.mode == "process")
+
+
 def _job_events(events: Iterable[Event]) -> list[JobEvent]:
     return [event for event in events if isinstance(event, JobEvent) and event.name != MESSAGE_TASK]
 
@@ -507,6 +669,7 @@ def override_node(
     workers: int | None = None,
     now: datetime | None = None,
     replay: bool = False,
+    processes: bool = True,
 ) -> Generator[TestNode]:
     """Run a `TestNode` in place of the application's node, with its tasks and middleware, as the pytest fixtures do.
 
@@ -524,6 +687,7 @@ def override_node(
         workers: With 0, no job runs, and `TestNode.enqueued` lists the jobs, as with the fixture `zhero_enqueued`.
         now: The initial time of the node's clock, as for `TestNode`.
         replay: Whether a job starts again after each durable step, as for `TestNode`.
+        processes: With False, process tasks run in the test's own process, as for `TestNode`.
 
     Raises:
         ConfigError: The caller is an async method of a Django test case.
@@ -533,7 +697,7 @@ def override_node(
             "override_node() was entered in an async test, so jobs would not use the test's database connection: "
             "enter it in setUp with self.enterContext(override_node(...))"
         )
-    node = TestNode(tasks, workers=workers, now=now, inline=inline, replay=replay)
+    node = TestNode(tasks, workers=workers, now=now, inline=inline, replay=replay, processes=processes)
     node.start()
     with redirect_nodes_to(node):
         try:
@@ -619,6 +783,12 @@ class _DryNode(TestNode):
             self._actions = tasks._actions
         if with_django:
             self._adopt_django_project()
+
+    def _active(self, tasks: dict[str, Task]) -> dict[str, Task]:
+        return tasks
+
+    def _adapt(self, handler: Handler) -> Handler:
+        return handler
 
     def check(self, runs: list[Run], limit_s: float) -> list[ReplayFailure]:
         """Start the node in a thread of its own, check the runs there, and stop the node."""

@@ -49,6 +49,7 @@ class StartupNode(Node):
     async def around_startup(self) -> AsyncGenerator[None]:
         """Accept calls inside the block, and run jobs after it. Without an error, the caller closes the node."""
         channel, self._holds_jobs = self._startup_channel, True
+        self._entered_on = asyncio.get_running_loop()
         channel.begin_startup(self.__aenter__, lambda: channel_of(producer_of(self)))
         lifespan_hubs.append(self)
         try:

@@ -71,9 +71,10 @@ class SentJob:
     def _send(self, can_wait: bool, call: Enqueue) -> None:
         self._call, call.is_id_exposed = call, True
         try:
+            channel = self._hub._channel
             if not can_wait:
-                self._hub._channel.check_enqueue(call)
-            self._reply = self._hub._channel.ask_soon(call)
+                channel.check_enqueue(call)
+            self._reply = channel.ask_awaited(call) if can_wait else channel.ask_soon(call)
         except ZheroError as error:
             self._keep(error)
 

@@ -141,6 +141,16 @@ class BatchDefinition(TaskDefinition):
         run = with_step_scope(self._run_call, lambda arguments: cast("NoReturn", refuse_in_batch("Continue")))
         return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
 
+    def stub(self, value: object) -> Callable[[dict[str, Any]], Any]:
+        result = super().stub(value)({})
+
+        def run(params: dict[str, Any]) -> ItemResults:
+            results = ItemResults(len(params[ITEM]))
+            results[:] = [result] * len(results)
+            return results
+
+        return run
+
     def _run_call(self, params: dict[str, Any]) -> ItemResults | Awaitable[ItemResults]:
         results, items, positions = ItemResults(len(params[ITEM])), list[Any](), list[int]()
         for position, item in enumerate(params[ITEM]):

@@ -105,6 +105,12 @@ class TaskDefinition:
             spec = replace(spec, sensitive=self.sensitive)
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, self.signature))
 
+    @cached_property
+    def is_standalone(self) -> bool:
+        """Whether the task matters to a node only once it has a job: it has no schedule, limit or earlier name."""
+        spec = self.spec
+        return not (spec.is_periodic or spec.limits or self.options.renamed_from)
+
     @property
     def is_async(self) -> bool:
         return is_coroutine_function(self.function)
@@ -250,6 +256,16 @@ class TaskDefinition:
         middleware = (*middleware, *self.options.middleware)
         run = with_retry_policy(with_middleware(run, middleware), self.options)
         return run if is_internal_task(self.name) else only_with_context(run, middleware)
+
+    def stub(self, value: object) -> Callable[[dict[str, Any]], Any]:
+        """Return a function that replaces `runner` in a test, and gives each job the result `value`.
+
+        Raises:
+            ParamsInvalid: No job of the task could return the value.
+        """
+        result = self.signature.adapter.dump_result(value)
+        encode(result, "result")
+        return lambda params: result
 
     def _encode_continuation(self, arguments: dict[str, Any]) -> tuple[bytes, str]:
         """Implements `ArgumentEncoder`."""
