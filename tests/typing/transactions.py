@@ -38,11 +38,11 @@ def right_arguments(outbox: Outbox, session: Session, other: AsyncSession, unkno
 
 
 def wrong_arguments(outbox: Outbox, session: Session) -> None:
-    outbox.enqueue(session, send, 7)  # type: ignore[call-overload]
-    outbox.enqueue(session, send)  # type: ignore[call-overload]
-    outbox.enqueue(session, send.options(run_in="1h"), "ann", copis=2)  # type: ignore[call-overload]
+    outbox.enqueue(session, send, 7)  # type: ignore[arg-type]
+    outbox.enqueue(session, send)  # type: ignore[arg-type]
+    outbox.enqueue(session, send.options(run_in="1h"), "ann", copis=2)  # type: ignore[call-arg]
     outbox.enqueue(session, index, "seven")  # type: ignore[call-overload]
     outbox.enqueue(session, Resize(), width="wide")  # type: ignore[call-overload]
     outbox.enqueue(session, zhero.Flow("order"), 7)  # type: ignore[call-overload]
-    enqueue_after_commit(session, send, 7)  # type: ignore[call-overload]
-    enqueue_on_commit(send, 7)  # type: ignore[call-overload]
+    enqueue_after_commit(session, send, 7)  # type: ignore[arg-type]
+    enqueue_on_commit(send, 7)  # type: ignore[arg-type]

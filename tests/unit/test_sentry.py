@@ -38,7 +38,11 @@ class RecordingTransport(Transport):
             elif item.type == "transaction":  # version 2
                 SPANS.update(
                     {
-                        item["op"]: {**item["data"], "trace": item["trace_id"], "status": item.get("status")}
+                        item["op"]: {
+                            **item["data"],
+                            "trace": item["trace_id"],
+                            "status": item.get("tags", {}).get("status"),
+                        }
                         for item in item.payload.json["spans"]
                     }
                 )

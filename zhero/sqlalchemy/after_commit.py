@@ -69,12 +69,12 @@ type AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_se
 
 
 @overload
-def enqueue_after_commit(session: AnySession, task: HasApiParamsRun[Any], /, *args: Any, **kwargs: Any) -> None: ...
-@overload
 def enqueue_after_commit[**P](
     session: AnySession, task: HasRun[P, Any], /, *args: P.args, **kwargs: P.kwargs
 ) -> None: ...
-def enqueue_after_commit(session: AnySession, task: Any, *args: Any, **kwargs: Any) -> None:
+@overload
+def enqueue_after_commit(session: AnySession, task: HasApiParamsRun[Any], /, *args: Any, **kwargs: Any) -> None: ...
+def enqueue_after_commit(session: AnySession, task: Any, /, *args: Any, **kwargs: Any) -> None:
     """Enqueue a job when the session's transaction commits; discard it if the transaction ends in any other way.
 
     A job that the cluster refuses after the commit waits in the journal's inbox. If that is impossible, the data stays
