@@ -129,7 +129,7 @@ test-newest test-lowest test-free-threaded: test-%: venv-%
 test-lowest-integrations: venv-lowest
 	.venv-lowest/bin/python $(PIP_INSTALL) --group integrations $(LOWEST_INTEGRATIONS)
 	.venv-lowest/bin/python -m pytest $(REPORT) $(PARALLEL) -W ignore::DeprecationWarning \
-	  -m "not slow and not release" $(INTEGRATION_TESTS)
+	  -m "not release" $(INTEGRATION_TESTS)
 
 test-macos: $(INSTALLED)
 	$(BIN)/python -m tests.macos $(REPORT) $(PARALLEL) -m "not slow and not release" $(MACOS_TESTS)

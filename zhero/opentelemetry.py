@@ -164,7 +164,7 @@ def _inject(context: EnqueueContext) -> None:
     context.add_baggage(carrier.pop("baggage", ""))
     of_trace = carrier
     if baggage.get_all():  # Some formats, such as Jaeger's, have a header for each entry. Those are context.
-        of_trace = {}
+        of_trace = dict[str, str]()
         propagate.inject(of_trace, baggage.clear())
         of_trace.pop("baggage", None)
         context.headers.update(carrier)

@@ -587,7 +587,8 @@ class _TestChannel(NodeChannel):
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
         driver = self.running()
-        if driver.is_on_loop or RUNNING.get(None) is None or running_loop() is not self._node._application_loop():
+        loop = self._node._application_loop()  # pyright: ignore[reportPrivateUsage]
+        if driver.is_on_loop or RUNNING.get(None) is None or running_loop() is not loop:
             return super().waiting()
         return _entered_on(driver.loop, driver.waiting())  # As in production, the waiting job frees its slot.
 
@@ -610,7 +611,7 @@ class _TestChannel(NodeChannel):
     def _record(self, call: Call) -> str:
         """Record a call, and return the id of the job that makes it, or an empty string outside a job."""
         self.note_loop()
-        self._node._activate_for(call)
+        self._node._activate_for(call)  # pyright: ignore[reportPrivateUsage]
         running = RUNNING.get(None)
         job_id = "" if running is None else display_id(running.run.job, running.run.header.key)
         if isinstance(call, Enqueue):

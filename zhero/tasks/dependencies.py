@@ -230,9 +230,9 @@ def _default_of(declaration: _Declaration, subject: str, name: str) -> Any:
             return _OMIT
         if field is not None and not field.is_required():
             return field.get_default(call_default_factory=True)
-        if field is not None and hasattr(declaration.hint, "model_validate"):
+        if field is not None and (validate := getattr(cast("object", declaration.hint), "model_validate", None)):
             with suppress(ValueError):  # The model needs a query parameter.
-                return declaration.hint.model_validate({})
+                return validate({})
     if isinstance(declaration.hint, _Missing) and field is None:
         raise _Undefined(
             f"{subject} has the parameter {name}, whose annotation {declaration.hint.__name__} is not defined at the "
