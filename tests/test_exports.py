@@ -46,6 +46,7 @@ PUBLIC = [
     "Context",
     "Client",
     "ClusterView",
+    "DeathView",
     "DeployView",
     "Draft",
     "Flow",

@@ -98,6 +98,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .tasks.draft import Draft
     from .tasks.dynamic_schedules.plan import Plan
     from .tasks.flow import Flow, FlowStep
+    from .views.deaths import DeathView
     from .views.durable_steps import DurableStepView
     from .views.erasures import ErasureReport
     from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
@@ -121,6 +122,7 @@ __all__ = [
     "Client",
     "ClusterView",
     "Context",
+    "DeathView",
     "DeployView",
     "Draft",
     "Duration",

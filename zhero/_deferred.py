@@ -24,6 +24,7 @@ MODULES = [
     "tasks.draft",
     "tasks.flow",
     "tasks.dynamic_schedules.plan",
+    "views.deaths",
     "views.durable_steps",
     "views.events",
     "views.exports",

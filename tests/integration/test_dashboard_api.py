@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 
 import zhero
 from zhero.testing import TestNode
@@ -86,7 +87,7 @@ async def test_message_is_checked_sent_once_and_logged_without_its_value(
     caplog.set_level("INFO", "zhero")
     job = await ask.enqueue()
     await node.advance(1)
-    assert (await get(node, "job", id=job.id))["awaited"] == [{"name": "amount", "key": "k3y"}]
+    assert (await get(node, "job", id=job.id))["awaited"] == [{"name": "amount", "key": "k3y", "is_queued": False}]
     message = {"id": job.id, "name": "amount", "key": "k3y"}
     assert "cannot be parsed as int" in (await post(node, "send", 400, **message, value="many"))["error"]
     assert "must be strings" in (await post(node, "send", 400, **message, value=7))["error"]
@@ -316,3 +317,22 @@ async def test_schedule_without_a_next_run_shows_the_reason(timing: dict[str, An
         await asyncio.wait_for(started.wait(), 30)
         assert await state() == "running"
         may_finish.set()
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "shown"),
+    [("note", str, "'hunter2'"), ("password", str, "(hidden)"), ("pin", SecretStr, "(hidden)")],
+)
+@pytest.mark.parametrize("queued", [False, True])
+async def test_received_value_is_shown_unless_it_is_secret(name: str, kind: type, shown: str, queued: bool) -> None:
+    message = zhero.Message(name, kind, queued=queued)
+
+    @zhero.task(name="listen")
+    async def listen() -> None:
+        await message.receive()
+
+    async with TestNode([listen]) as node:
+        job = await listen.enqueue()
+        await message.send(job.id, kind("hunter2"))
+        await job.result(10)
+        assert [step["value"] for step in (await get(node, "job", id=job.id))["job"]["steps"]] == [shown]

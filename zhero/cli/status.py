@@ -44,6 +44,8 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             print(*map(printable, _summary(client.cluster, view, stages)), sep="\n")
         for problem in problems:
             print_notice(problem.text)
+        for death in view.deaths:
+            print_notice(str(death))
         if len(_live_members(view)) > COMFORTABLE_MEMBERS_COUNT:
             print_notice(
                 f"the cluster has more than {COMFORTABLE_MEMBERS_COUNT} members, which makes deploys and failovers "

@@ -370,7 +370,15 @@ class Components:
             lambda job: self._local_calls.has_job(job),
             self.replies.send,
         )
-        self.gather = Gather(self.members, self.profile, self.effects, self.absence, likely_primaries, self.lookup.find)
+        self.gather = Gather(
+            self.members,
+            self.profile,
+            self.effects,
+            self.absence,
+            likely_primaries,
+            self.lookup.find,
+            self.inspection.counters,
+        )
 
     def _create_calls(self) -> None:
         admission, routing, replies = self.admission, self.routing, self.replies

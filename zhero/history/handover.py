@@ -1,5 +1,7 @@
 """Move the history and the job counters of a stopping node to members that stay.
 
+A running node also sends a copy of its counters to one member, for the case that it dies.
+
 Data is removed from the source before it is sent, and put back if the successor refuses it. If no reply arrives, rows
 are put back, because a store ignores a row that it already has. Counts are not: they must never be added twice.
 """
@@ -30,6 +32,7 @@ class Handover:
     Args:
         in_thread: Calls a function in the history's thread.
         flush: Writes the node's buffers to its stores.
+        now_ms: Returns the time on the engine's clock.
     """
 
     def __init__(
@@ -39,13 +42,28 @@ class Handover:
         archives: Sequence[Archive],
         in_thread: Callable[[Callable[[], Any]], Awaitable[Any]],
         flush: Callable[[], Awaitable[Reply]],
+        now_ms: Callable[[], int],
     ) -> None:
         self._engine = engine
         self._ask = ask
         self._archives = archives
         self._in_thread = in_thread
         self._flush = flush
+        self._now_ms = now_ms
         self._durable_until_s: float | None = None
+        self._copied: object = None  # the keeper and the counters of the last copy
+
+    async def copy_counters(self) -> None:
+        """Send the counters to their keeper, unless it has them already."""
+        counters = self._engine.history.counters
+        shares, keeper = counters.shares(self._now_ms()), counters.keeper
+        copy = keeper, shares[0].tasks, shares[1:]
+        if keeper is not None and copy != self._copied and any(share.tasks for share in shares):
+            self._copied = copy
+            with contextlib.suppress(ZheroError):
+                if await ask_member(self._ask, Request(shares=shares), keeper) is not None:
+                    return
+            self._copied = None
 
     async def run(self) -> None:
         """Hand over everything that a successor accepts. Failures leave the data where it is."""
@@ -57,6 +75,7 @@ class Handover:
             for member, _ in successors:
                 if await self._move_counters(member):
                     break
+            await self.copy_counters()  # The copies of dead processes move on, and this node's copy becomes empty.
             for archive in self._archives:
                 await self._move_archive(archive, successors)
 

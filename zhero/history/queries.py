@@ -6,13 +6,13 @@ through one of the members that share it.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
 from ..concurrency.blocking import in_thread
-from ..core.schema.ids import JobId, format_job_id, parse_job_id, step_id
+from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id, step_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
@@ -25,7 +25,7 @@ from ..views.models import JobView, to_datetime
 from ..views.redaction import HIDDEN
 from . import records
 from .attempts import attempt_views
-from .records import Children, Find, Reply, Request, Row, Search, Series
+from .records import Children, Details, Find, Reply, Request, Row, Search, Series
 from .transport import Ask, ask_member, ask_members
 from .views import HistoryPage, LastRuns, Timeline, job_view, saved_step_views, timeline_view
 
@@ -291,6 +291,22 @@ async def children_of(ask: Ask, job: JobId) -> tuple[list[JobId], list[str]]:
     ids = b"".join([reply.children for reply in replies])
     children = {JobId(int.from_bytes(ids[start : start + 16])) for start in range(0, len(ids), 16)}
     return sorted(children - {job}), sorted(stores.silent)
+
+
+async def last_endings(ask: Ask, jobs: Collection[JobId]) -> tuple[dict[JobId, JobView], list[str]]:
+    """Return the last ending of up to 1,000 jobs, and the names of the members that have not replied."""
+    stores, ids = await Stores.of_cluster(ask), [job.to_bytes(16) for job in jobs]
+    # A search takes ids only together with a parent, and no job has the parent NO_JOB.
+    query = Search(10 * FIND_MAX_COUNT, parent=NO_JOB.to_bytes(16), children=ids, is_brief=True)
+    rows = {JobId(int.from_bytes(row.job)): row for row in reversed(_newest_first(await _search_stores(stores, query)))}
+    return dict(zip(rows, await _build_views([*rows.values()]), strict=True)), sorted(stores.silent)
+
+
+async def endings_with_text(ask: Ask, query: Search) -> list[tuple[bytes, Details]]:
+    """Return the ids and details of the newest jobs that match a search of attempts, and may have failed attempts."""
+    replies = await _search_stores(await Stores.of_cluster(ask, query.tags), replace(query, statuses=[]))
+    endings = [(row, records.unpack_details(row.details)) for row in _newest_first(replies)]
+    return [(row.job, details) for row, details in endings if row.status != "succeeded" or details.attempt > 1]
 
 
 async def count_by_status(ask: Ask, query: Search, *, tags: Tags = ()) -> Counter[str] | None:

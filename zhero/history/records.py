@@ -11,6 +11,7 @@ from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.search import Selection
 from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.requests import CounterShare
 from ..core.schema.tags import Tags
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
@@ -275,6 +276,7 @@ class Request:
         selection: A filter to convert by the signature of its task.
         count: A search whose matches are counted by status. Only its period, task, queue, schedule and tags apply.
         limit: A name and a key to resolve by the definitions of the node's tasks.
+        shares: Job counters of which the node keeps a copy, for the case that the sender dies.
     """
 
     store: str = ""
@@ -288,6 +290,7 @@ class Request:
     count: Search | None = None
     limit: LimitQuery | None = None
     children: Children | None = None
+    shares: list[CounterShare] | None = None
 
 
 @dataclass(slots=True)

@@ -89,13 +89,14 @@ class HistoryService:
             self._main = Archive(name, new_buffer(), file, config.retention_s, config.max_bytes, clock)
             self._archives.insert(0, self._main)
         self.recorder = Recorder(engine.history, clock, self._main.buffer, self._memory.buffer)
-        self._handover = Handover(engine, ask, self._archives, self._run, self._flush)
+        self._handover = Handover(engine, ask, self._archives, self._run, self._flush, clock.now_ms)
         self._cells: MinuteCells = defaultdict(Counter)
         self._starts = [(int(now_s() * 1000), name)]
         self._thread: WorkerThread | None = None
         self._tasks = BackgroundTasks("zhero-history")
         self._timer: asyncio.TimerHandle | None = None
         self._is_writing = self._is_leaving = self._is_closed = False
+        self._copying: asyncio.Task[None] | None = None
         self._early_handover: asyncio.Task[None] | None = None
         self._final_handover: asyncio.Task[None] | None = None
         self._is_handed_over = False
@@ -160,6 +161,8 @@ class HistoryService:
     def _on_timer(self) -> None:
         self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)
         self.sample()
+        if self._copying is None or self._copying.done():
+            self._copying = self._tasks.start(self._handover.copy_counters())
         for archive in self._archives:
             archive.buffer.allow_routine(WRITE_MAX_COUNT)
         self._start_writing([archive for archive in self._archives if self._is_write_due(archive)])
@@ -263,6 +266,9 @@ class HistoryService:
             return Reply(error="the node is stopping")
         if request.counters is not None:
             self._engine.history.counters.add(request.counters)
+            return Reply()
+        if request.shares is not None:
+            self._engine.history.counters.keep(request.shares)
             return Reply()
         if request.selection is not None:
             return Reply(selection=self._convert_filter(request.selection))

@@ -1,6 +1,7 @@
 """The state of a job's children. The parent's step record shows only what its last run has seen of them."""
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import batched
 from typing import get_args
@@ -8,11 +9,12 @@ from typing import get_args
 from ..channel import Channel
 from ..core.schema.ids import JobId, keyed_id
 from ..core.schema.requests import JobList, ListJobs
+from ..history.queries import last_endings
 from ..views.durable_steps import DurableStepView, StepOutcome
 from ..views.models import JobView, stage_of_info
 from ..views.stages import JobStage
 
-CHILDREN_PER_LISTING_COUNT = 2_000
+CHILDREN_PER_QUERY_COUNT = 1_000
 _STAGES = (*get_args(JobStage), "unknown")
 _OUTCOME_BY_FINAL_STAGE: dict[str, StepOutcome] = {
     "succeeded": "succeeded",
@@ -24,29 +26,40 @@ _OUTCOME_BY_FINAL_STAGE: dict[str, StepOutcome] = {
 
 
 async def with_children(channel: Channel, parent: JobId, view: JobView) -> JobView:
-    """Return the view of an unfinished or failed job with `children`, and with calls that agree with those counts."""
-    calls = {keyed_id(step.name, step.child_id): step for step in view.steps if step.child_id}
+    """Return the view of a job with `children`, and with calls that agree with those counts."""
+    calls = child_calls(view.steps)
     if not calls:
         return view
-    # If no member knows a child any more, the end that the parent has saved still holds.
-    stages = {job: it.outcome if it.outcome in _OUTCOME_BY_FINAL_STAGE else "unknown" for job, it in calls.items()}
-    changeable = [job for job, stage in stages.items() if stage != "succeeded"]
-    updated, silent = dict[int, DurableStepView](), {*view.silent}
-    for children in batched(changeable, CHILDREN_PER_LISTING_COUNT, strict=False):
+    stages = {job: "succeeded" for job, step in calls.items() if step.outcome == "succeeded"}
+    silent = {*view.silent}
+    for children in batched([job for job in calls if job not in stages], CHILDREN_PER_QUERY_COUNT, strict=False):
         # zhero 0.5.0 ignores `children`, and finds no workflow with the parent's id, so it lists nothing.
         listed = await channel.request(ListJobs(flow=parent, children=children), JobList)
         silent.update(listed.unreachable)
-        for info in listed.jobs:
-            if (step := calls.get(info.job)) is not None:
-                stages[info.job] = stage = stage_of_info(info)
-                updated[step.number] = _with_outcome(step, _OUTCOME_BY_FINAL_STAGE.get(stage, "waiting"))
-    counts = Counter(stages.values())
+        stages |= {info.job: stage_of_info(info) for info in listed.jobs}
+        if forgotten := [job for job in children if job not in stages]:  # Their results have expired.
+            endings, silent_histories = await last_endings(channel.ask, forgotten)
+            silent.update(silent_histories)
+            stages |= {job: ending.stage for job, ending in endings.items()}
+    updated: dict[int, DurableStepView] = {}
+    counts = Counter[str]()
+    for job, step in calls.items():
+        if job in stages:
+            updated[step.number] = _with_outcome(step, _OUTCOME_BY_FINAL_STAGE.get(stages[job], "waiting"))
+        # If nothing is known of a child any more, the end that the parent has saved still holds.
+        counts[stages.get(job) or _OUTCOME_BY_FINAL_STAGE.get(step.outcome, "unknown")] += 1
+    has_all_calls = view.steps[-1].number == len(view.steps)  # The history keeps only some of many calls.
     return replace(
         view,
         steps=tuple(updated.get(step.number, step) for step in view.steps),
-        children={stage: counts[stage] for stage in _STAGES if stage in counts},
+        children={stage: counts[stage] for stage in _STAGES if stage in counts and has_all_calls},
         silent=tuple(sorted(silent)),
     )
+
+
+def child_calls(steps: Iterable[DurableStepView]) -> dict[JobId, DurableStepView]:
+    """Return the calls that have invoked a child, by the internal id of that child."""
+    return {keyed_id(step.name, step.child_id): step for step in steps if step.child_id}
 
 
 def _with_outcome(step: DurableStepView, outcome: StepOutcome) -> DurableStepView:

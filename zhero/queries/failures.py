@@ -11,7 +11,11 @@ from functools import lru_cache
 from typing import Any
 
 from ..channel import Channel
+from ..codec.search import ParamsSearch
+from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
+from ..core.rules.search import STATES_BY_STAGE
+from ..core.schema.requests import JobList, ListJobs
 from ..core.schema.values import JobInfo, Status
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
@@ -26,6 +30,8 @@ JOBS_PER_ITERATION = 500
 """The number of failed jobs that are grouped before other coroutines run."""
 ATTEMPTS_MAX_COUNT = 10_000
 """The number of attempts from the history that are grouped. The newest ones are read first."""
+MATCHED_MAX_COUNT = 1_000
+"""The number of jobs in each stage, and in the history, whose arguments select their attempts."""
 LOST = Status.LOST.value
 """The `FailureGroup.error` of all lost at-most-once jobs."""
 
@@ -96,9 +102,32 @@ def _pattern(error: str) -> str:
 async def group_attempts(channel: Channel, jobs: Search) -> FailureGroups:
     """Group the newest failed attempts of the jobs that a search of the history selects, by task and error."""
     query = replace(history_queries.attempts_search(jobs, ATTEMPTS_MAX_COUNT), first=jobs.first)
+    if query.text:
+        query = replace(query, retried=await _jobs_with_argument(channel, query))
     page = await history_queries.search(channel.ask, query, None)
     failed = [attempt for attempt in page if attempt.status in _FAILED_STATUSES]
     return await group_failures(failed, page.silent, page.kept_since if page.more is None else page[-1].ended_at)
+
+
+async def _jobs_with_argument(channel: Channel, query: Search) -> list[tuple[bytes, tuple[str, ...]]]:
+    """Return `Search.retried` for the jobs that have the text in their arguments, which no attempt stores."""
+    text, search = query.typed_text, ParamsSearch(query.typed_text)
+    endings = await history_queries.endings_with_text(channel.ask, query)
+    jobs = [(job, details.params, details.sensitive) for job, details in endings[:MATCHED_MAX_COUNT]]
+    call = ListJobs(query.task or None, limit=MATCHED_MAX_COUNT, text=text, queue_name=query.queue, tags=query.tags)
+    stages = [stage for stage in STATES_BY_STAGE if stage != "scheduled"]  # A scheduled job has had no attempt.
+    for listing in (replace(call, dead=True), *[replace(call, stage=stage) for stage in stages]):
+        listed = await channel.request(listing, JobList)
+        jobs += [(info.job.to_bytes(16), info.params, info.sensitive) for info in listed.jobs if info.attempt]
+    found: dict[bytes, tuple[str, ...]] = {}
+    for count, (job, params, sensitive) in enumerate(jobs, 1):
+        # A job that matches only by an error must not select its attempts with other errors.
+        if search.matches(params, sensitive):
+            # The names keep a search from revealing a value in an error. This match does not depend on any error.
+            found[job] = (*sensitive, *map(str, decode_dict(params) or ()))
+        if not count % JOBS_PER_ITERATION:
+            await asyncio.sleep(0)
+    return [*found.items()]
 
 
 async def group_failures(

@@ -1,7 +1,7 @@
 """The operations of `Hub` on queued and failed jobs: finding one by its id, listing them, and changing many."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -35,10 +35,11 @@ from ..diagnostics.logger import LOG
 from ..errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..runtime.execution.failures import escape_surrogates
+from ..views.durable_steps import DurableStepView
 from ..views.models import JobView, JobViews, as_finished, steps_of, to_job_view
 from ..views.reasons import WaitReason
 from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
-from .children import with_children
+from .children import child_calls, with_children
 from .failures import LOST, with_error
 
 PAGE_COUNT = 1_000
@@ -92,7 +93,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
     if (finished := await history_queries.finished_view(channel.ask, found)) is not None:
         if (latest := await successor_of(channel, job, found)) is not None:
             return await view_of(channel, latest, known)
-        return finished
+        return await with_children(channel, job, finished)
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
         async with asyncio.timeout(LOOKUP_WAIT_S):
@@ -324,8 +325,35 @@ async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> 
     view = await history_queries.finished_view(channel.ask, found)
     if view is None:
         require_all_histories(found, job_id)
+        await _name_missing_histories(channel, not_found)
         raise not_found
     return view, found
+
+
+async def _name_missing_histories(channel: Channel, not_found: Exception) -> None:
+    """Add the dead members that may have recorded a job to the error that reports the job as unknown."""
+    with suppress(NotReached):
+        deaths = (await channel.request(GetStatus(), ClusterStatus)).deaths
+        if names := ", ".join(dict.fromkeys(death.member.name for death in deaths if not death.is_directory_in_use)):
+            doubt = f"{names} died, and the history that is missing since may have this job"
+            not_found.args = (f"{doubt}. Otherwise, {not_found}",)
+
+
+async def child_views(channel: Channel, steps: Iterable[DurableStepView]) -> dict[int, JobView]:
+    """Return the child job of each of a few calls, by the number of the call. An unknown child is left out."""
+    calls, views = child_calls(steps), dict[JobId, JobView]()
+
+    async def add_if_queued(job: JobId) -> None:
+        with suppress(NotReached):  # During a failover, the call is shown without its child.
+            for info in await find(channel, FindJob(job), 0):
+                if info.state is not JobState.ABSENT:
+                    views[job] = to_job_view(info)
+
+    await asyncio.gather(*[add_if_queued(job) for job, step in calls.items() if step.outcome != "succeeded"])
+    # The history can have an earlier end of a child that was retried.
+    if ended := [job for job, step in calls.items() if job not in views and step.outcome != "waiting"]:
+        views |= (await history_queries.last_endings(channel.ask, ended))[0]
+    return {step.number: views[job] for job, step in calls.items() if job in views}
 
 
 async def list_jobs(

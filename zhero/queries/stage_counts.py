@@ -2,17 +2,22 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from ..channel import Channel
 from ..core.schema.requests import JobList, ListJobs
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK
+from ..core.schema.values import JobInfo
 from ..views.models import ClusterView
 from ..views.stages import JobStage
 
 LISTED_MAX_COUNT = 1_000
 """The number of jobs up to which one listing is cheaper than one count for each task."""
+BLOCKED = ListJobs(queue="delayed", stage="waiting")
+"""The listing of the waiting jobs that are not ready: held jobs, and workflow steps that wait for other steps."""
+ASSIGNED = ListJobs(queue="local", stage="waiting")
+"""The listing of the waiting jobs that a worker already has, such as the items of an open batch."""
 
 
 async def count_jobs(channel: Channel, call: ListJobs) -> int:
@@ -20,12 +25,24 @@ async def count_jobs(channel: Channel, call: ListJobs) -> int:
     return (await channel.request(replace(call, limit=1, is_brief=True), JobList)).total
 
 
-async def count_by_task(channel: Channel, stage: str, tasks: Iterable[str]) -> Counter[str]:
-    """Return how many jobs of each of `tasks` are in a stage."""
-    listed = await channel.request(ListJobs(stage=stage, limit=LISTED_MAX_COUNT, is_brief=True), JobList)
+async def count_by_task(channel: Channel, call: ListJobs, tasks: Iterable[str]) -> Counter[str]:
+    """Return how many jobs of each of `tasks` a listing would have."""
+    return await _count_by(channel, call, lambda info: info.task, {task: replace(call, task=task) for task in tasks})
+
+
+async def count_by_queue(channel: Channel, call: ListJobs, queues: Iterable[str]) -> Counter[str]:
+    """Return how many jobs in each of the named `queues` a listing would have."""
+    parts = {queue: replace(call, queue_name=queue) for queue in queues}
+    return await _count_by(channel, call, lambda info: info.queue, parts)
+
+
+async def _count_by(
+    channel: Channel, call: ListJobs, name_of: Callable[[JobInfo], str], parts: Mapping[str, ListJobs]
+) -> Counter[str]:
+    listed = await channel.request(replace(call, limit=LISTED_MAX_COUNT, is_brief=True), JobList)
     if listed.total <= LISTED_MAX_COUNT:
-        return Counter(info.task for info in listed.jobs)
-    return Counter({task: await count_jobs(channel, ListJobs(task, stage=stage)) for task in tasks})
+        return Counter(map(name_of, listed.jobs))
+    return Counter({name: await count_jobs(channel, part) for name, part in parts.items()})
 
 
 async def count_by_stage(channel: Channel, status: ClusterView) -> dict[JobStage, int]:

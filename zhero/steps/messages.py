@@ -13,6 +13,7 @@ from ..codec.adapter import Adapter, AnnotationMismatch, dump_part, type_name
 from ..codec.annotations import AnnotationScope, adapter_for, alternatives_of, unserializable_type_name
 from ..codec.changes import dump_unchanged
 from ..codec.saved import Saved, dump_saved, load_saved
+from ..codec.secret_types import marks_of
 from ..codec.step_record import CallKind, EntryOutcome, RecordEntry
 from ..codec.type_forms import is_literal, is_typed_dict
 from ..codec.values import decode, encode
@@ -189,7 +190,8 @@ class Message[T]:
         with reader.claim():
             async with run.call(Request(CallKind.MESSAGE, self.name, key.encode())) as call:
                 if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
-                    await reader.take(call, timeout_ms, self._parsed_types().encode(), self._encode_letter)
+                    marked = call._replace(is_sensitive=self._is_sensitive)
+                    await reader.take(marked, timeout_ms, self._parsed_types().encode(), self._encode_letter)
         if call.saved[-1].outcome is EntryOutcome.TIMED_OUT:
             raise TimeoutError(f"the message {reader.label} has not arrived in time")
         return self._value_in(run, call.saved[-1], reader.label)
@@ -199,7 +201,8 @@ class Message[T]:
         with reader.ticket() as ticket:
             async with run.call(Request(CallKind.QUEUED, self.name, b"")) as call:
                 if not call.saved or call.saved[-1].outcome is EntryOutcome.WAITING:
-                    await reader.take(ticket, call, timeout_ms, self._parsed_types().encode(), self._encode_letter)
+                    marked = call._replace(is_sensitive=self._is_sensitive)
+                    await reader.take(ticket, marked, timeout_ms, self._parsed_types().encode(), self._encode_letter)
             if (entry := call.saved[-1]).outcome is EntryOutcome.TIMED_OUT:
                 raise TimeoutError(f"no message {self.name} has arrived in time")
             reader.pass_over(entry.letter, ticket)
@@ -232,6 +235,11 @@ class Message[T]:
     @functools.cached_property
     def _adapter(self) -> Adapter | None:
         return adapter_for(self._type, _SCOPE)
+
+    @functools.cached_property
+    def _is_sensitive(self) -> bool:
+        """Whether the message has a secret name, a secret type or a field with a secret name."""
+        return bool(marks_of(self.name, self._type, _SCOPE))
 
     def _load(self, data: bytes, corrections: bytes) -> T:
         """Convert saved data to the message's type. A wrong basic type is refused too, because "no" would be true."""

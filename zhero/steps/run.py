@@ -64,6 +64,7 @@ class Call(NamedTuple):
     Attributes:
         saved: The entries that this run and earlier ones have saved for the call.
         cancel_at_ms: The first saved deadline of the timeouts around the call, or None.
+        is_sensitive: Whether views must hide the message that the call receives.
     """
 
     id: CallId
@@ -71,10 +72,12 @@ class Call(NamedTuple):
     reached_after_s: int
     saved: list[RecordEntry]
     cancel_at_ms: int | None = None
+    is_sensitive: bool = False
 
     def entry(self, outcome: EntryOutcome, data: bytes = b"", duration_ms: int = 0, until_ms: int = 0) -> RecordEntry:
         entry = RecordEntry(self.id, outcome, not self.id.branch, duration_ms, until_ms, data)
-        return entry._replace(reached_after_s=self.reached_after_s, origin=self.origin)
+        is_sensitive = self.is_sensitive and outcome is EntryOutcome.RETURNED
+        return entry._replace(reached_after_s=self.reached_after_s, origin=self.origin, is_sensitive=is_sensitive)
 
     @property
     def is_unfinished(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -61,6 +62,8 @@ _OUTCOMES: dict[tuple[CallKind, EntryOutcome], StepOutcome] = {
     **{(kind, EntryOutcome.RAISED): "failed" for kind in CallKind},
     **{(kind, EntryOutcome.CANCELLED): "cancelled" for kind in CallKind},
 }
+_ESCAPE = re.compile(r"\\(?:\\|(xa0|u200[c-f]|u202f|u3000|U000e00[2-7][0-9a-f]))")
+"""An escaped backslash, or in group 1 a joiner, a space or a part of a flag, which `repr` escapes in ordinary text."""
 _ENTRY_TYPES = (str, bytes, bytes, int, int, bytes)
 
 
@@ -85,8 +88,9 @@ class DurableStepView:
         until: The end of a sleep, the deadline of a message that has not arrived, or the time of a step's next try.
         error: The class name of the last error of a step that has not succeeded.
         ended_at: The time at which the call has ended. None if it has not, or if zhero 0.4.0 has saved it.
-        value: The result of a step as a short text, with "(hidden)" in place of `sensitive` values. It is "(hidden)"
-            for a sensitive step or job. None for any other call, and for a result that zhero 0.4.0 has saved.
+        value: The result of a step or the value of a received message as a short text, with "(hidden)" in place of
+            `sensitive` values. It is "(hidden)" for a sensitive step, message or job. None for any other call, for a
+            result that zhero 0.4.0 has saved, and for a message that 0.5.0 has saved.
         error_message: The beginning of the message of a failed step's error, with "(hidden)" in place of `sensitive`
             values. None unless the error has ended an attempt of the job.
         is_queued: Whether the call receives a queued message.
@@ -184,6 +188,8 @@ def _view(
         ids = [entry.data for entry in saved if entry.outcome is EntryOutcome.WAITING and entry.data]
         child_id = ids[-1].decode(errors="replace") if ids else None
         return replace(view, name=call.name.removesuffix(CHILD_SUFFIX), child_id=child_id)
+    if outcome == "received" and last.letter:  # zhero 0.5.0 saved no letter, and marked no message as sensitive.
+        view = replace(view, value=_value_of(last, redact))
     if call.kind is CallKind.QUEUED:
         return replace(view, is_queued=True)
     if call.kind is CallKind.MESSAGE:
@@ -221,7 +227,8 @@ def _value_of(entry: RecordEntry, redact: Callable[[str], str]) -> str | None:
     if len(entry.data) > DECODED_MAX_BYTES:
         return f"({len(entry.data):,} bytes)"
     with suppress(Exception):  # The data may be damaged, or contain a type that this process cannot decode.
-        return _shorten(redact(safe_repr(hide_in_result(decode(entry.data), ()))))
+        text = redact(safe_repr(hide_in_result(decode(entry.data), ())))
+        return _shorten(_ESCAPE.sub(lambda found: chr(int(found[1][1:], 16)) if found[1] else found[0], text))
     return None
 
 

@@ -40,6 +40,7 @@ from ..core.schema.waits import MemoryWait
 from ..core.schema.workflows import StepSpec, is_never
 from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
+from .deaths import DeathView, to_death_view
 from .durable_steps import DurableStepView, step_views
 from .limits import LimitOverrideView, LimitValues, LimitView, to_limit_view
 from .outboxes import OutboxView
@@ -166,8 +167,8 @@ class JobView:
         has_result: Whether the job has succeeded and the history has its `result`. That of a workflow is the result of
             a step, and is missing in lists of jobs. A broadcast has a result only in the job of each member.
         children: The number of the job's children in each `stage`, such as `{"running": 2, "succeeded": 58}`. A child
-            that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, for an unfinished or failed
-            job.
+            that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, if `steps` has all calls
+            of the job.
         cleanup_of: For an unfinished or failed cleanup job, the id of the cancelled job whose cleanup it runs.
         tags: The job's tags, including those that it has inherited.
     """
@@ -405,7 +406,7 @@ class MemberView:
         version: The version of zhero that the node runs.
         owner: Whether the member is the owner, which manages the delayed queue.
         slots: The number of jobs that the member can run concurrently.
-        busy: The number of jobs that are currently assigned to the member.
+        busy: The number of slots in which jobs are running. It is an estimate if the member has not reported it.
         tasks: The names of the tasks that the member can run.
         standing: The member's state: "alive", "suspect", "dead" or "left".
         joined: The member's position in the order of joining. The oldest member has the lowest number.
@@ -460,7 +461,7 @@ def to_member_view(status: MemberStatus, me: Incarnation | None = None, silent: 
         version=member.version,
         owner=status.owner,
         slots=status.slots,
-        busy=status.busy,
+        busy=status.busy_slots,
         tasks=tuple(status.tasks),
         standing=status.state.value,
         joined=status.join_number,
@@ -604,6 +605,7 @@ class ClusterView:
         failed_percent: The share of `max_jobs` or `max_bytes` that failed jobs use, by member name, if 1 or more.
         limit_overrides: The number of overrides of limits. `Hub.limit_overrides` lists them.
         orphaned_overrides: The names of the limits whose overrides apply to no job, because the code has changed.
+        deaths: The last 20 members that have died within 24 hours, oldest first, as far as a live member has seen that.
     """
 
     members: tuple[MemberView, ...]
@@ -632,6 +634,7 @@ class ClusterView:
     limit_overrides: int = 0
     orphaned_overrides: tuple[str, ...] = ()
     failed_percent: Mapping[str, int] = field(default_factory=dict[str, int])
+    deaths: tuple[DeathView, ...] = ()
 
     @property
     def owner(self) -> MemberView | None:
@@ -672,6 +675,7 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         limit_overrides=status.override_count,
         orphaned_overrides=tuple(status.orphaned_overrides),
+        deaths=tuple(map(to_death_view, status.deaths)),
     )
 
 
@@ -679,7 +683,7 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
 class StatsView:
     """The job counters of the cluster. A member that stops gracefully hands its counters to one that stays.
 
-    The counters of a member that is killed are lost.
+    The counters of a member that is killed stay too, except for about its last second.
 
     The counters are "enqueued", "started", "succeeded", "retried", "dead", "cancelled" and "expired".
 
@@ -687,7 +691,7 @@ class StatsView:
         totals: The value of each counter, summed over all tasks.
         tasks: The counters of each task, by task name.
         dropped: The number of rejected connections and dropped messages, by reason, such as "denied: wrong secret".
-        silent: The names of members that did not reply. Their counters are not included.
+        silent: The names of members that did not reply. Their counters may be out of date or missing.
         lost_shards: How often a node has died while no live node had a replica of its jobs, or of the delayed queue.
         unreachable_nodes: How often a member has reported a node that connects to it but cannot be reached.
     """
@@ -725,6 +729,7 @@ View = (
     | StepView
     | DurableStepView
     | LossView
+    | DeathView
     | LimitView
     | LimitOverrideView
     | LimitValues

@@ -15,13 +15,14 @@ class QueueView:
     Attributes:
         name: The name of the queue.
         waiting: The number of jobs that are due and have not started, whatever blocks them.
-        running: The number of jobs that workers have accepted.
+        running: The number of jobs that have started.
         slots: The number of slots that can run the queue's jobs. A node that does not list the queue by name shares
             its slots with other queues.
         nodes: The names of the nodes that serve the queue.
         waits_ms: How long the oldest job that only lacks a slot has been waiting, or 0 if there is none.
         is_paused: Whether `pause(queue=...)` has paused the queue.
         is_unserved: Whether jobs cannot start, because no node that has their task serves the queue.
+        busy: The number of slots that the running jobs use. A call of a batch task uses one.
     """
 
     name: str
@@ -32,6 +33,7 @@ class QueueView:
     waits_ms: int
     is_paused: bool
     is_unserved: bool
+    busy: int = 0
 
 
 def queue_views(status: ClusterStatus) -> dict[str, QueueView]:
@@ -53,5 +55,6 @@ def queue_views(status: ClusterStatus) -> dict[str, QueueView]:
             waits_ms=jobs.waits_ms,
             is_paused=name in paused,
             is_unserved=jobs.is_unserved,
+            busy=jobs.used_slots,
         )
     return views

@@ -81,6 +81,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "crashed": ("held", "its node died while it ran, so it waits for a node on which it can run safely"),
     "moving": ("starting", "it is moving to the owner, which applies its limits"),
     "takeover": ("starting", "the node that stored it has died, and another node is taking it over"),
+    "batch": ("starting", "a node collects it for a batch, which starts when it is full or its `wait` has passed"),
     "assigned": ("starting", "it is assigned to a node, which has not reported its start yet"),
     **{item.name.lower(): ("not_ready", f"its node starts no jobs, because {item.value}") for item in Blocker},
 }
@@ -191,6 +192,6 @@ def _wait_of(info: JobInfo) -> Wait | None:
         case JobState.HELD:
             return Wait("doubtful")
         case JobState.ASSIGNED:
-            return Wait("assigned")
+            return info.wait or Wait("assigned")
         case _:
             return None

@@ -205,7 +205,7 @@ async def _resume(hub: Hub, payload: Payload) -> bool:
     """Undo the pause with a filter or with the text `rule`, or those of a task. Return whether there was one."""
     _refuse_unknown(payload, ("rule",) if "rule" in payload else FILTER_FIELDS)
     if "rule" in payload:  # JSON does not have the types of the rule's arguments.
-        rules = [pause for pause in (await hub.status()).pauses if pause.is_scoped and str(pause) == payload["rule"]]
+        rules = [pause for pause in (await hub.status()).pauses if str(pause) == payload["rule"]]
         return any([await _resume_rule(hub, pause) for pause in rules])
     if (given := filter_of_action(payload)) != Filter(given.task):
         return await hub.resume(**given.keywords)
@@ -219,7 +219,8 @@ async def _resume(hub: Hub, payload: Payload) -> bool:
 
 async def _resume_rule(hub: Hub, pause: PauseView) -> bool:
     task, where = None if pause.name == ANY_TASK else pause.name, {} if HIDDEN in pause.where.values() else pause.where
-    return await hub.resume(task, where, queue=pause.queue, tags=pause.tags or None)
+    is_whole_queue = pause.queue is not None and not pause.is_scoped
+    return await hub.resume(None if is_whole_queue else task, where, queue=pause.queue, tags=pause.tags or None)
 
 
 async def _set_limit(hub: Hub, payload: Payload) -> list[str]:
@@ -227,6 +228,8 @@ async def _set_limit(hub: Hub, payload: Payload) -> list[str]:
     _refuse_other_fields(payload, "running", "rate", "burst", "minutes")
     values = {name: payload.get(name) for name in ("running", "rate", "burst")}
     name, until = _string_field(payload, "name"), _minutes_field(payload)
+    if isinstance(key := payload.get("key"), str) and key != key.strip():
+        raise ParamsInvalid("the key begins or ends with a space: remove it, or call `set_limit` if the jobs have it")
     return await hub.set_limit(name, key=key_field(payload), until=until, **values)
 
 

@@ -12,7 +12,7 @@ from ..cron.expressions import describe
 from ..hub import Hub
 from ..node import Node
 from ..queries.problems import collect_problems
-from ..queries.stage_counts import count_by_stage
+from ..queries.stage_counts import BLOCKED, count_by_queue, count_by_stage
 from ..tasks.dynamic_schedules.plan import Plan, list_schedules
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
@@ -41,20 +41,22 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "unserved_queues": [name for name, queue in status.named_queues.items() if queue.is_unserved],
         "outboxes": [to_json_value(outbox) for outbox in status.outboxes],
         "members": _members(status),
+        "deaths": to_json_value(status.deaths),
         "totals": stats.totals,
         "minutes": minutes,
     }
 
 
 async def counts(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the number of jobs in each stage, which the menu shows."""
+    """Return the number of jobs in each stage, which the menu shows, and the recent deaths of members."""
     status = await hub.status()
-    return {"stages": await count_by_stage(channel_of(hub), status), "silent": status.silent}
+    stages = await count_by_stage(channel_of(hub), status)
+    return {"stages": stages, "deaths": to_json_value(status.deaths), "silent": status.silent}
 
 
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
     status = await hub.status()
-    return {"members": _members(status), "silent": status.silent}
+    return {"members": _members(status), "deaths": to_json_value(status.deaths), "silent": status.silent}
 
 
 async def pauses(hub: Hub, query: Query) -> dict[str, Any]:
@@ -66,8 +68,9 @@ async def pauses(hub: Hub, query: Query) -> dict[str, Any]:
 async def queues(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the named queues and the limits, with their current usage."""
     status = await hub.status()
+    blocked = await count_by_queue(channel_of(hub), BLOCKED, status.named_queues)
     return {
-        "queues": to_json_value([*status.named_queues.values()]),
+        "queues": [{**to_json_value(queue), "blocked": blocked[name]} for name, queue in status.named_queues.items()],
         "limits": to_json_value(status.limits),
         "limit_overrides": status.limit_overrides,
         "silent": status.silent,

@@ -120,7 +120,10 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     slots = [
         ("", {"node": names[entry.member.incarnation], "state": state}, count)
         for entry in active
-        for state, count in (("busy", min(entry.busy, entry.slots)), ("free", max(0, entry.slots - entry.busy)))
+        for state, count in (
+            ("busy", min(entry.busy_slots, entry.slots)),
+            ("free", max(0, entry.slots - entry.busy_slots)),
+        )
     ]
     yield _format_family("zhero_slots", "gauge", "Number of busy and free worker slots on each member", slots)
 
@@ -177,9 +180,9 @@ def _queue_families(status: ClusterStatus) -> Iterator[str]:
     queues = queue_views(status)
     jobs = {name: status.named_queues.get(name, QueueStatus()) for name in queues}
     counts = [
-        ("", {"queue": name, "state": state}, getattr(jobs[name], state))
+        ("", {"queue": name, "state": state}, getattr(jobs[name], "assigned" if state == "lent" else state))
         for name in queues
-        for state in ("ready", "paused", "limited", "running")
+        for state in ("ready", "paused", "limited", "lent", "running")
     ]
     yield _format_family("zhero_queue_jobs", "gauge", "Due and running jobs by queue and state", counts)
 

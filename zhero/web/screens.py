@@ -17,7 +17,7 @@ from ..hub import Hub
 from ..queries import waiting
 from ..queries.broadcasts import describe_retries, is_broadcast, member_jobs
 from ..queries.filters import listing_call
-from ..queries.jobs import find_stack
+from ..queries.jobs import child_views, find_stack
 from ..queries.retries import retry_obstacle
 from ..queries.stage_counts import count_jobs
 from ..streams.snapshot import current_parts
@@ -200,7 +200,8 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
     # `truncate` would keep the oldest items, but the newest ones show what the job is doing.
     page = _steps_page(view.steps, query.get("before") or "")
     shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
-    awaited = dict.fromkeys((it.name, it.key) for it in view.steps if (it.kind, it.outcome) == ("message", "waiting"))
+    awaited = {(it.name, it.key): it.is_queued for it in view.steps if (it.kind, it.outcome) == ("message", "waiting")}
+    children = await child_views(channel_of(hub), page)
     members = (
         await member_jobs(channel_of(hub), view, hub.all_jobs, hub.history, hub.job)
         if is_broadcast(view)
@@ -216,8 +217,12 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
         "missing_result": describe_missing_result(view),
         "members": [truncate(member, ROW_MAX_LENGTH) for member in members.values()],
         "silent": sorted({*view.silent, *members.silent}),
-        "step_counts": _step_counts(view.steps, page),
-        "awaited": [{"name": name, "key": key} for name, key in islice(awaited, ITEMS_MAX_COUNT)],
+        "step_counts": _step_counts(view, page),
+        "child_jobs": {number: _row(child) for number, child in children.items()},
+        "awaited": [
+            {"name": name, "key": key, "is_queued": is_queued}
+            for (name, key), is_queued in islice(awaited.items(), ITEMS_MAX_COUNT)
+        ],
     }
 
 
@@ -228,10 +233,12 @@ def _steps_page(steps: tuple[DurableStepView, ...], before: str) -> tuple[Durabl
     return tuple(step for step in steps if not before or step.number < int(before))[-PAGE_MAX_COUNT:]
 
 
-def _step_counts(steps: tuple[DurableStepView, ...], page: tuple[DurableStepView, ...]) -> dict[str, Any]:
+def _step_counts(view: JobView, page: tuple[DurableStepView, ...]) -> dict[str, Any]:
+    steps = view.steps
+    outcomes = Counter[str](step.outcome for step in steps if not (step.child_id and view.children))
     return {
         "total": steps[-1].number if steps else 0,
-        "outcomes": Counter(step.outcome for step in steps),
+        "outcomes": outcomes + Counter(view.children),
         "earlier": sum(step.number < page[0].number for step in steps) if page else 0,
     }
 

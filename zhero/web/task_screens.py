@@ -12,11 +12,12 @@ from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, ListJobs, Stat
 from ..errors import ParamsInvalid, TaskNotFound
 from ..history.views import TimelinePoint
 from ..hub import Hub
-from ..queries.stage_counts import count_by_task, count_jobs
+from ..queries.stage_counts import ASSIGNED, BLOCKED, count_by_task, count_jobs
 from ..tasks.definition import TaskDefinition
 from ..tasks.template import template_for
 from ..views.internal_tasks import is_internal_task
 from ..views.models import to_json_value
+from ..views.pauses import PauseView
 from .cluster_screens import fetch_minutes, fetch_stats
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
@@ -42,16 +43,18 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     pauses: dict[str, list[dict[str, Any]]] = {}
     for item in status.pauses:
         if item.queue is None and not item.is_scoped:
-            pauses.setdefault(item.name, []).append(truncate(item, ROW_MAX_LENGTH))
+            pauses.setdefault(item.name, []).append(_pause(item))
     names = sorted({*member_counts, *stats.tasks, *pauses})
-    running, retrying = [await count_by_task(channel_of(hub), stage, names) for stage in ("running", "retrying")]
+    # The ready jobs can be millions, so they come from the members' counts, and only the other ones are listed.
+    calls = (ListJobs(stage="running"), ListJobs(stage="retrying"), ASSIGNED, BLOCKED)
+    running, retrying, assigned, blocked = [await count_by_task(channel_of(hub), call, names) for call in calls]
     return {
         "tasks": [
             {
                 "name": name,
                 "members": member_counts[name],
                 "counts": stats.tasks.get(name, {}),
-                "waiting": _waiting_count(stats, name),
+                "waiting": _ready_count(stats, name) + assigned[name] + blocked[name],
                 "running": running[name],
                 "retrying": retrying[name],
                 "pauses": pauses.get(name, []),
@@ -64,6 +67,10 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     }
 
 
+def _pause(pause: PauseView) -> dict[str, Any]:
+    return {**truncate(pause, ROW_MAX_LENGTH), "rule": str(pause)}
+
+
 def _merged_histograms(stats: Stats) -> dict[str, list[int]]:
     """Return the duration histogram of each task, summed over all members."""
     histograms: dict[str, list[int]] = {}
@@ -73,8 +80,8 @@ def _merged_histograms(stats: Stats) -> dict[str, list[int]]:
     return histograms
 
 
-def _waiting_count(stats: Stats, task: str) -> int:
-    """Count the jobs of a task that are due: those that are ready, paused or blocked by a limit."""
+def _ready_count(stats: Stats, task: str) -> int:
+    """Count the jobs of a task that wait for a worker, including those that a pause or a limit blocks."""
     return sum(sum((member.backlog or {}).get(task, [])[:3]) for member in stats.members)
 
 
@@ -101,9 +108,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         "minutes": await fetch_minutes(hub, query, name),
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
         "mean_ms": _mean_ms(histogram),
-        "pauses": [
-            truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name and not item.is_scoped
-        ],
+        "pauses": [_pause(item) for item in status.pauses if item.name == name and not item.is_scoped],
         "override": next((to_json_value(limit.override) for limit in status.limits if limit.name == f"{name}()"), None),
         "silent": status.silent,
     }

@@ -86,6 +86,7 @@ from zhero.core.schema.gossip import (
     TaskTable,
     VoterInfo,
 )
+from zhero.core.schema.health import Death
 from zhero.core.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.losses import ShardLoss
@@ -167,6 +168,7 @@ from zhero.core.schema.requests import (
     ClientRequest,
     ClientResponse,
     ClusterStatus,
+    CounterShare,
     CountJobs,
     DiscardFailedJob,
     Enqueue,
@@ -404,6 +406,7 @@ ANSWERS: list[Answer] = [
         {"denied: wrong secret": 3},
         [MemberStats(MEMBER, {"send_email": {"enqueued": 2}}, {"send_email": [70, 0, 1, 1]})],
         [2, 0, 5, 1],
+        shares=[CounterShare(ME, 1_800_000_000_500, {"send_email": {"enqueued": 2}})],
     ),
     ClusterStatus(
         [MemberStatus(MEMBER, True, 8, 3, ["send_email", "tick"])],
@@ -416,6 +419,7 @@ ANSWERS: list[Answer] = [
         losses=[LOSS],
         held=2,
         full_disks=["web-2"],
+        deaths=[Death(MEMBER, 1_800_000_000_600, True)],
     ),
     LeaveResult(1),
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),

@@ -28,6 +28,7 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.values import JobInfo, JobState, Pause
+from .deaths import latest_deaths
 
 _flatten = chain.from_iterable
 
@@ -139,6 +140,11 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         schedules=_merge_schedules(statuses),
         pauses=_merge_pauses(statuses),
         unreachable_nodes=_merge_unreachable_nodes(statuses),
+        deaths=latest_deaths(
+            death
+            for death in _flatten(item.deaths for item in statuses)
+            if not any(death.member.incarnation.is_same_process(item.member.incarnation) for item in members)
+        ),
     )
 
 
@@ -155,6 +161,7 @@ def _with_report(member: MemberStatus, report: MemberStatus | None) -> MemberSta
         member,
         slots=report.slots,
         busy=report.busy,
+        used_slots=report.used_slots,
         tasks=report.tasks,
         degraded=report.degraded,
         fenced=report.fenced,

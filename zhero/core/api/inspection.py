@@ -43,7 +43,8 @@ from ..schema.requests import (
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobState, Queue
 from ..schema.waits import LimitUsage
-from .history_calls import ClusterCounters
+from .counters import ClusterCounters
+from .deaths import witnessed_deaths
 from .named_queues import NamedQueues
 from .override_upkeep import OverrideUpkeep
 from .override_usage import usage_with_overrides
@@ -98,13 +99,13 @@ class Inspection:
         self._queues = queues
         self._new_explainer = new_explainer
         self._probes = probes
-        self.counters = ClusterCounters(waiters.by_task)
+        self.counters = ClusterCounters(waiters.by_task, member_list)
         self._since_ms = now_ms
         self._needed_tasks = NeededTasks(member_list)
 
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
         statuses = self._queues.statuses(now_ms, self._reported.unreported())
-        named_queues = {name: queue.waiting for name, queue in statuses.items()}
+        named_queues = {name: queue.waiting - queue.assigned for name, queue in statuses.items()}
         # A replica does not sort its jobs by named queue, so those counts lack the jobs that remain to be merged.
         is_merging = any(shard.jobs.count(JobState.READY) for shard in self._imports.shards())
         unreachable = [self._member_list.local.info.name] if is_merging else self._reported.name_if_incomplete()
@@ -125,7 +126,8 @@ class Inspection:
         return queues
 
     def stats(self, call: GetStats, now_ms: int) -> Stats:
-        counters = {task: counts for task, counts in self.counters.current().items() if task != MESSAGE_TASK}
+        shares = self.counters.shares(now_ms)
+        counters = shares[0].tasks
         durations = {task: counts for task, counts in self._probes.durations.items() if task != MESSAGE_TASK}
         totals = {name: sum(counts[name] for counts in counters.values()) for name in COUNTERS}
         if call.task is not None:
@@ -146,7 +148,7 @@ class Inspection:
             members.append(
                 MemberStats(self._member_list.local.info, own, durations_ms, backlog, waits, lag_ms, *reported)
             )
-        return Stats(totals, tasks, [], dict(self._probes.dropped), members, [], *reported)
+        return Stats(totals, tasks, [], dict(self._probes.dropped), members, [], *reported, shares)
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
@@ -162,7 +164,14 @@ class Inspection:
     def members(self, now_ms: int, *, only_self: bool = False) -> list[MemberStatus]:
         owner, degraded_count = self._ownership.owner, self._replication.degraded_count()
         statuses = self._membership.statuses(owner, degraded_count, now_ms, only_self=only_self)
-        return [replace(item, tasks=[task for task in item.tasks if task != MESSAGE_TASK]) for item in statuses]
+        return [
+            replace(
+                item,
+                tasks=[task for task in item.tasks if task != MESSAGE_TASK],
+                used_slots=self._queues.used_slots() if item.is_self else None,
+            )
+            for item in statuses
+        ]
 
     def status(self, call: GetStatus, now_ms: int, *, only_self: bool = False) -> ClusterStatus:
         """Return this node's part of the status. With `only_self`, it describes no other member."""
@@ -199,6 +208,7 @@ class Inspection:
             lacking_ms=self._needed_tasks.lacking_ms(now_ms),
             override_count=self._member_list.overrides.listed_count,
             orphaned_overrides=self._overrides.declared.orphans(self._member_list.overrides),
+            deaths=witnessed_deaths(self._member_list, now_ms),
         )
 
     def _limit_usage(self, now_ms: int) -> list[LimitUsage]:

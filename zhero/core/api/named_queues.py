@@ -1,9 +1,9 @@
 """The state of the named queues, as this node sees it."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 
-from ..dispatch.worker.assignments import Assignments
+from ..dispatch.worker.assignments import Assignment, Assignments
 from ..effect_buffer import EffectBuffer
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
@@ -14,6 +14,16 @@ from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
 from ..schema.stored_as_jobs import MESSAGE_TASK
 from ..schema.values import WorkKey
 from .admission import Admission
+
+
+def _used_slots(assignments: list[Assignment]) -> int:
+    # The items of one call of a batch task start together, and share a slot.
+    calls = Counter(
+        (item.run.header.task, item.started_at_ms, 1 if item.run.batching is None else max(1, item.run.batching.size))
+        for item in assignments
+        if item.has_started
+    )
+    return sum(-(-count // size) for (_, _, size), count in calls.items())
 
 
 class NamedQueues:
@@ -56,10 +66,21 @@ class NamedQueues:
                     continue
                 is_unserved = ready > 0 and self._is_unserved(work)
                 queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
-        for run in self._assignments.runs():
-            if run.header.task != MESSAGE_TASK:
-                queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
+        accepted = defaultdict[str, list[Assignment]](list)
+        for item in self._accepted():
+            accepted[item.run.pool or work_of(item.run.header, policies)[2] or DEFAULT_QUEUE].append(item)
+        for name, items in accepted.items():
+            queue = queues[name]
+            queue.running = sum(item.has_started for item in items)
+            queue.assigned, queue.used_slots = len(items) - queue.running, _used_slots(items)
         return dict(queues)
+
+    def used_slots(self) -> int:
+        """Return the number of this node's slots in which jobs are running."""
+        return _used_slots(self._accepted())
+
+    def _accepted(self) -> list[Assignment]:
+        return [item for item in self._assignments.in_flight.values() if item.run.header.task != MESSAGE_TASK]
 
     def _is_unserved(self, work: WorkKey) -> bool:
         """Return whether members have the task of these jobs, but none of them serves their queue."""

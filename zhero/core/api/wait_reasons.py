@@ -39,6 +39,8 @@ class WaitExplainer:
         state = shard.jobs.state(job)
         if state is JobState.WAITING:
             return Wait("step", job=_awaited_step(shard, job))
+        if state is JobState.ASSIGNED and self._member_list.batch_tasks:
+            return Wait("batch") if shard.jobs.header_of(job).task in self._member_list.batch_tasks else None
         found = shard.jobs.lookup(job) if state is JobState.READY else None
         if found is None:
             return None

@@ -29,6 +29,7 @@ class Feature(Enum):
     """A message or format that is new in this release. Its value describes it in an error."""
 
     COLUMNS = "one header for jobs with different keys or carried headers"
+    COUNTER_COPIES = "a copy of the job counters of another member"
     EQUAL_KEYS = "one key for all equal values"
     ERASURES = "an erasure"
     FULL_TASKS = "a worker that takes no further jobs of a task"

@@ -1,4 +1,4 @@
-"""The parts of a member's status that show work which is stuck. `views/problems.py` decides which need an operator."""
+"""The parts of a member's status that show stuck work and deaths. `views/problems.py` decides what is a problem."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import field
 
 from ..lazy_dataclass import dataclass
 from .ids import JobId
+from .members import MemberInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,3 +63,17 @@ class UnfinishedRun:
     is_late: bool
     has_started: bool
     for_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Death:
+    """A member that was declared dead.
+
+    Attributes:
+        at_ms: When that happened, in ms since the epoch.
+        is_directory_in_use: Whether a live member is known to use its data directory, and so to have its history.
+    """
+
+    member: MemberInfo
+    at_ms: int
+    is_directory_in_use: bool

@@ -35,9 +35,11 @@ class QueueStatus:
         ready: The number of jobs that wait for a slot.
         paused: The number of jobs that a pause blocks.
         limited: The number of jobs that a concurrency limit or a rate limit blocks.
-        running: The number of jobs that workers have accepted.
+        running: The number of jobs that have started.
         waits_ms: How long the oldest ready job has been waiting.
         is_unserved: Whether some of the jobs cannot start, because no member that has their task serves the queue.
+        assigned: The number of jobs that workers have accepted but not started, such as the items of an open batch.
+        used_slots: The number of slots that the running jobs use. A call of a batch task uses one.
     """
 
     ready: int = 0
@@ -46,11 +48,13 @@ class QueueStatus:
     running: int = 0
     waits_ms: int = 0
     is_unserved: bool = False
+    assigned: int = 0
+    used_slots: int = 0
 
     @property
     def waiting(self) -> int:
         """The number of jobs that are due and have not started."""
-        return self.ready + self.paused + self.limited
+        return self.ready + self.paused + self.limited + self.assigned
 
     def add(self, other: QueueStatus) -> None:
         """Add the jobs that `other` describes."""
@@ -58,5 +62,7 @@ class QueueStatus:
         self.paused += other.paused
         self.limited += other.limited
         self.running += other.running
+        self.assigned += other.assigned
+        self.used_slots += other.used_slots
         self.waits_ms = max(self.waits_ms, other.waits_ms)
         self.is_unserved |= other.is_unserved

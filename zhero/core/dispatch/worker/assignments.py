@@ -79,10 +79,6 @@ class Assignments:
     def in_flight_count(self) -> int:
         return len(self.in_flight) + len(self.queued)
 
-    def runs(self) -> list[Run]:
-        """Return the runs that the executor has."""
-        return [assignment.run for assignment in self.in_flight.values()]
-
     def shard_of(self, job: JobId) -> ShardId | None:
         """Return the shard of a job that the executor has, or None if no primary waits for the job."""
         assignment = self.in_flight.get(job)
