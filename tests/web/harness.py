@@ -20,6 +20,8 @@ from playwright.async_api import Browser, Locator, Page, expect
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 PATIENCE_S = 60
 MARKUP = "<img src=x onerror=\"document.title='broken'\"><script>document.title='broken'</script>"
+REFRESH = "document.body.classList.add('stale'); document.dispatchEvent(new Event('visibilitychange'))"
+"""Makes the page poll, as when its tab is shown again. The page removes the class when it draws the response."""
 MARKS = [
     pytest.mark.anyio,
     pytest.mark.slow,
@@ -38,7 +40,10 @@ class Cluster:
         self._started: list[subprocess.Popen[bytes]] = []
 
     def deploy(self, tasks: str, *options: str) -> None:
-        """Start three nodes with the given source code, and then stop the previous nodes gracefully, one by one."""
+        """Start three nodes with the given source code, and then stop the previous nodes gracefully, one by one.
+
+        `{number}` in an option stands for the number of the node.
+        """
         (self._directory / "tasks.py").write_text(tasks, encoding="utf-8")
         old = self.nodes
         names = [f"web-{len(self._started) + number}" for number in (1, 2, 3)]
@@ -54,7 +59,8 @@ class Cluster:
             node.wait()
 
     def _start(self, name: str, options: tuple[str, ...]) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-m", "zhero", "run", "--tasks", "tasks.py", "--web", "0", "--name", name, *options]
+        command = [sys.executable, "-m", "zhero", "run", "--tasks", "tasks.py", "--web", "0", "--name", name]
+        command += [option.replace("{number}", name.removeprefix("web-")) for option in options]
         with (self._directory / f"{name}.log").open("w") as log:
             self._started.append(subprocess.Popen(command, cwd=self._directory, stderr=log))
         return self._started[-1]
@@ -64,16 +70,19 @@ class Cluster:
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until and node.poll() is None:
             found = re.search(r"dashboard at (\S+)", log.read_text(encoding="utf-8"))
-            if found is not None and _is_ready(found[1]):
+            if found is not None and is_ready(found[1]):
                 return found[1]
             time.sleep(0.05)
         raise AssertionError(log.read_text(encoding="utf-8"))
 
 
-def _is_ready(url: str) -> bool:
-    with contextlib.closing(HTTPConnection(urlsplit(url).netloc, timeout=PATIENCE_S)) as connection:
-        connection.request("GET", "/ready")
+def is_ready(url: str) -> bool:
+    address = urlsplit(url)
+    connection = HTTPConnection(address.netloc, timeout=PATIENCE_S)
+    with contextlib.closing(connection), contextlib.suppress(ConnectionError):
+        connection.request("GET", f"{address.path}ready")
         return connection.getresponse().status == 200
+    return False
 
 
 @dataclass
@@ -113,6 +122,17 @@ class Window:
         await self.page.keyboard.press("/")
         await self.page.keyboard.insert_text(text)
         await self.page.keyboard.press("Enter")
+
+    async def refresh_twice(self) -> None:
+        """Let the screen load and draw its data twice, without waiting for its timer, which a busy machine delays."""
+        for _ in range(2):
+            await self.page.evaluate(REFRESH)
+            await expect(self.page.locator("body.stale")).to_have_count(0)
+
+    async def check_both_widths(self, name: str) -> None:
+        for width in (390, 1280):
+            await self.page.set_viewport_size({"width": width, "height": 844})
+            await self.check(name)
 
     async def check(self, name: str) -> None:
         """Check that the screen fits the window and that no job data has become an element.

@@ -79,6 +79,12 @@ async def test_operator_sets_changes_and_resets_overrides(browser: Browser, node
 
         await tab.follow("customers")
         await tab.press("Override a key")
+        await tab.page.get_by_role("dialog").locator("[name=key]").fill("7 ")
+        await tab.page.get_by_label("Jobs at a time").fill("3")
+        await tab.press("Set override")
+        await expect(tab.page.get_by_role("alert")).to_contain_text("ends with a space")
+        assert "400" in tab.errors.pop()
+        await tab.check_both_widths("override-key-with-a-space")
         await submit(tab, key="7", running="3")
         await expect(tab.rows("Overrides").locator("[data-name=Running]")).to_have_text("3/3")
         await expect(tab.rows("Overrides").locator("[data-name=Waiting]")).to_have_text("2")

@@ -27,4 +27,6 @@ export async function getRecent(name, query, maxAgeMs) {
 
 export const post = (path, payload) => fetchJson(path, {
   method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(payload),
+}).catch((error) => {
+  throw error.status ? error : new Error(`No response, so this may or may not have taken effect. (${error.message})`);
 });

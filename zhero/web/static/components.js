@@ -57,6 +57,14 @@ export function unreachableNote(data) {
     : null;
 }
 
+export function missingHistoryNote(deaths) {
+  const names = [...new Set(deaths.filter((death) => death.is_history_missing).map((death) => death.node))];
+  return names.length
+    ? h("a", { class: "note wait", href: "#/members", key: "missing history" },
+      `The history of ${names.join(", ")} is missing: finished jobs that were recorded there before the death may not be listed or counted.`)
+    : null;
+}
+
 // Return a table whose rows become cards on a phone. Each column is [header, function from row to cell, class name].
 // A screen with several tables gives each a `label`.
 export function table(columns, rows, keyOf, label = undefined) {

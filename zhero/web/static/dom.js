@@ -4,8 +4,9 @@ const HANDLERS = [
   "onblur", "onchange", "onclick", "oninput", "onkeydown", "onpointerdown", "onpointerleave", "onpointermove", "onsubmit",
 ];
 const SVG_TAGS = new Set(["foreignObject", "g", "line", "path", "rect", "svg", "text", "title"]);
-// Invisible characters and bidirectional overrides, which could make one name look like another.
-const CONTROL_CHARACTERS = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u202a-\u202e\u2066-\u2069]/g;
+// Invisible characters and bidirectional overrides, which could make one name look like another. Tabs, line
+// ends and joiners are ordinary text.
+const CONTROL_CHARACTERS = /[\u0000-\u0008\u000b\u000c\u000e-\u001f\u007f-\u009f\u202a-\u202e\u2066-\u2069]|\r(?!\n|$)/g;
 
 const escapeControls = (text) =>
   String(text).replace(CONTROL_CHARACTERS, (char) => `\\u${char.charCodeAt(0).toString(16).padStart(4, "0")}`);
@@ -37,11 +38,12 @@ export function patch(parent, children) {
   for (const child of [...parent.childNodes]) {
     // Remove first, or else all later siblings would be moved, which scrolls them back and ends a text selection.
     if (child.key && !keys.has(child.key)) child.remove();
-    else if (child.key) byKey.set(child.key, child);
+    else if (child.key) byKey.set(child.key, [...byKey.get(child.key) ?? [], child]);
   }
   let cursor = parent.firstChild;
   for (const child of children) {
-    const old = child.key ? byKey.get(child.key) : cursor;
+    // Each element is used once, so that rows with equal keys stay separate rows.
+    const old = child.key ? byKey.get(child.key)?.shift() : cursor;
     if (old && old.nodeName === child.nodeName && old.key === child.key) {
       if (old === cursor) cursor = cursor.nextSibling;
       else parent.insertBefore(old, cursor);

@@ -76,6 +76,7 @@ function groupsTable({ groups, group_count, now, visitor }, route) {
 }
 
 export const attempts = {
+  readsHistory: () => true,
   async load(route) {
     const [grouped, list] = await Promise.all([get("failure-groups", { ...route.query, attempts: "yes" }), get("failed", jobFilter(route.query))]);
     return { ...grouped, counts: { failed: list.total, attempts: grouped.job_count } };

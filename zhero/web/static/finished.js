@@ -27,7 +27,11 @@ export function outcomeCell(job) {
 
 export const runDuration = (job) => formatDuration(job.ended_at ? elapsedMs(job.started_at, job.ended_at) : null);
 
+// A job that was retried has one row for each time that it has ended.
+export const endingKey = (job) => `${job.id} ${job.ended_at}`;
+
 export const finished = {
+  readsHistory: () => true,
   async load({ query: { day, outcome = "", after = "", ...query } }) {
     const filter = { ...query, ...boundsOfDay(day) };
     const [list, outcomes] = await Promise.all([get("history", { ...filter, outcome, after }), loadOutcomeCounts(filter)]);
@@ -37,7 +41,7 @@ export const finished = {
   draw(data, route) {
     const isFiltered = Object.values(route.query).some(Boolean);
     return [
-      title("History", filterChips(route, "schedule", "parent"), filterForm(route, ["task", "tags", "text", "day"])),
+      title("History", filterChips(route, "schedule", "parent", "since"), filterForm(route, ["task", "tags", "text", "day"])),
       tabs("Outcome", route, "outcome", route.query.outcome ?? "", OUTCOMES.map(([name, label]) => [name, label, data.outcomes[name || "all"]])),
       unreachableNote(data),
       data.on_disk ? null : h("p", { class: "note wait" }, "No node keeps a history file, so finished jobs are listed only briefly. The history needs a journal."),
@@ -49,7 +53,7 @@ export const finished = {
         ["Duration", runDuration, "number"],
         ["Arguments", argumentsCell, "wide"],
         ["Result or error", outcomeCell, "wide"],
-      ], data.jobs, (job) => job.id)
+      ], data.jobs, endingKey)
         : emptyState("No finished jobs", isFiltered ? "No job in the history matches this filter." : "Jobs appear here when they have finished."),
       pagination(data, route),
     ];

@@ -27,7 +27,7 @@ export const wakeButton = (job, className) => (job.name !== SCHEDULE_TASK && (jo
 
 export const confirmDiscardJob = (job, describe) => confirmDialog(isWorkflow(job) ? `Discard the workflow ${job.params.flow || job.id}?` : `Discard this job of ${jobName(job)}?`,
   [h("code", {}, job.id), h("br"), ...(isWorkflow(job) ? ["The workflow and its steps are deleted permanently."]
-    : [formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."])], "Discard",
+    : [[...formatArguments(job.params)].slice(0, 300).join(""), h("br"), "The job is deleted permanently."])], "Discard",
   () => runAction("discard", { ids: [job.id] }, describe));
 
 // Return the buttons that decide about a failed or held job. With an `obstacle`, it can only be discarded.
@@ -45,14 +45,23 @@ export const retryFromButton = (job, step) => button("Retry from here", () => co
   "The job forgets this call and all later ones, and makes them again. Their effects can therefore happen twice.", "Retry",
   () => runAction("retry", { ids: [job.id], from_step: step.number }, (count) => (count ? "The job will run again." : NOT_RETRIED))));
 
+// The key of each queued message whose Send has failed. A repeated Send has the same key, so it delivers only once.
+const unconfirmedKeys = new Map();
+
 async function openSendDialog(id) {
   const { awaited = [] } = await get("job", { id });
   if (!awaited.length) throw new Error("The job no longer waits for a message.");
-  const send = ({ elements }) => {
-    const { name, key } = awaited[elements.message.selectedIndex];
+  const send = async ({ elements }) => {
+    const { name, key, is_queued: isQueued } = awaited[elements.message.selectedIndex];
     const payload = { id, name, key: key.includes(HIDDEN) ? elements.key.value : key, value: elements.value.value };
     if (key && !payload.key) throw new Error("The key of this message is sensitive, so you must enter it.");
-    return runAction("send", payload, (isSent) => (isSent ? `${name} was sent.` : `Nothing was sent: the job already has ${name}.`));
+    const message = JSON.stringify(payload);
+    if (isQueued) {
+      if (!unconfirmedKeys.has(message)) unconfirmedKeys.set(message, crypto.getRandomValues(new Uint32Array(4)).join("-"));
+      payload.key = unconfirmedKeys.get(message);
+    }
+    await runAction("send", payload, (isSent) => (isSent ? `${name} was sent.` : `Nothing was sent: the job already has ${isQueued ? "this message" : name}.`));
+    unconfirmedKeys.delete(message);
   };
   formDialog("Send a message", h("div", {},
     h("label", { class: "field" }, h("span", {}, "Message"),

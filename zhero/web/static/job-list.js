@@ -100,6 +100,6 @@ export const bulkButton = (text, onclick, className) => button(text, (event) => 
 // Show a filter that a link has set and that has no field. Following the returned link removes the filter.
 const filterChip = (route, name) => (route.query[name]
   ? h("a", { class: "pill chip", href: screenUrl(route.name, { ...route.query, [name]: null, after: null }), title: "Remove this filter" },
-    `× ${name}: ${route.query[name]}`)
+    `× ${name}: ${name === "since" && Date.parse(route.query.since) ? formatTime(route.query.since, Date.now()) : route.query[name]}`)
   : null);
 export const filterChips = (route, ...names) => ["queue", "params", ...names].map((name) => filterChip(route, name));

@@ -114,6 +114,7 @@ function outputPanel(output) {
 }
 
 export const job = {
+  readsHistory: () => true,
   async load(route) {
     const id = route.query.id ?? "";
     const data = await get("job", { id, before: route.query.before ?? "" });

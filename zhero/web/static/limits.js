@@ -77,11 +77,14 @@ export const limitsTable = (limits, { now, visitor }) => table([
   ["", (limit) => (visitor.may_act ? changeButtons({ name: limit.name }, limit.name, limit.override, now) : null), "actions"],
 ], limits, (limit) => limit.name, "Limits");
 
+// Quotes show the spaces around a key.
+const formatKey = (key) => (typeof key === "string" && key !== key.trim() ? JSON.stringify(key) : formatValue(key));
+
 const isHidden = (override) => override.has_key && !override.key_id;
 
 function overrideButtons(override, now) {
   if (isHidden(override)) return button("Reset…", () => openResetDialog(override));
-  const label = override.has_key ? `${override.name} for ${formatValue(override.key)}` : override.name;
+  const label = override.has_key ? `${override.name} for ${formatKey(override.key)}` : override.name;
   const [change, reset] = changeButtons({ name: override.name, key_id: override.key_id }, label, override, now);
   return [override.declared ? change : null, reset];
 }
@@ -118,7 +121,7 @@ export const overrides = {
       limit ? [limitsTable([limit], data), h("h2", {}, "Overrides")] : null,
       rows.length ? table([
         ...(name ? [] : [["Limit", (row) => h("a", { href: screenUrl("overrides", { name: row.name }) }, row.name), "main"]]),
-        ["Key", (row) => (row.has_key ? h("b", {}, formatValue(row.key)) : h("span", { class: "muted" }, "whole limit")), "main"],
+        ["Key", (row) => (row.has_key ? h("b", {}, formatKey(row.key)) : h("span", { class: "muted" }, "whole limit")), "main"],
         ["Allows", (row) => (row.effective ? describeValues(row.effective) : "–")],
         ["In the code", (row) => describeCode(row.declared)],
         ["Override", (row) => overrideText(row, now)],

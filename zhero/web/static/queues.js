@@ -9,6 +9,11 @@ import { pauseButton } from "./pausing.js";
 
 const countLink = (count, screen, query) => (count ? h("a", { class: "link", href: screenUrl(screen, query) }, formatCount(count)) : "0");
 
+const waitingCell = ({ name, waiting, blocked }) => [
+  countLink(waiting, "jobs", { queue: name }),
+  blocked ? h("small", { class: "muted" }, "and ", countLink(blocked, "jobs", { queue: name }), " held or behind other steps") : null,
+];
+
 function queueState({ is_paused, is_unserved, nodes }) {
   if (is_paused) return badge("paused");
   if (is_unserved || !nodes.length) return pill(is_unserved ? "bad" : "wait", "no member");
@@ -24,8 +29,9 @@ export const queues = {
       table([
         ["Queue", (queue) => h("a", { href: screenUrl("history", { queue: queue.name }) }, queue.name), "main"],
         ["Runs on", queueState],
-        ["Slots", (queue) => usageBar(queue.running, queue.slots, "Running jobs / slots")],
-        ["Waiting", (queue) => countLink(queue.waiting, "jobs", { queue: queue.name }), "number"],
+        ["Slots", (queue) => usageBar(queue.busy, queue.slots, "Slots in use / slots")],
+        ["Running", (queue) => countLink(queue.running, "running", { queue: queue.name }), "number"],
+        ["Waiting", waitingCell, "number"],
         ["Longest wait", (queue) => formatDuration(queue.waits_ms || null), "number"],
         ["", (queue) => (data.visitor.may_act ? pauseButton({ queue: queue.name }, queue.name, queue.is_paused) : null), "actions"],
       ], data.queues, (queue) => queue.name, "Queues"),

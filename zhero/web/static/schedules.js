@@ -48,6 +48,7 @@ const dynamicScheduleButtons = ({ name, paused }) => [
 ];
 
 export const schedules = {
+  readsHistory: () => true,
   load: () => get("schedules"),
   draw(data) {
     const actionColumn = (buttons) => (data.visitor.may_act ? [["", buttons, "actions"]] : []);

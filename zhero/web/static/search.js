@@ -3,10 +3,11 @@
 import { get } from "./api.js";
 import { argumentsCell, emptyState, screenUrl, table, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
-import { outcomeCell } from "./finished.js";
+import { endingKey, outcomeCell } from "./finished.js";
 import { filterChips, filterForm, pagination, reasonText, stateBadge, taskCell, timeCell } from "./job-list.js";
 
 export const search = {
+  readsHistory: () => true,
   load: (route) => get("search", route.query),
   draw(data, route) {
     const text = route.query.text ?? "";
@@ -20,7 +21,7 @@ export const search = {
         ["Last change", (job) => timeCell(job.ended_at ?? job.started_at ?? job.enqueued_at, data.now), "number"],
         ["Arguments", argumentsCell, "wide"],
         ["Details", (job) => (job.reason ? reasonText(job.reason, data.now) : outcomeCell(job)), "wide"],
-      ], data.jobs, (job) => job.id)
+      ], data.jobs, endingKey)
         : emptyState("No matching jobs", "The search covers the id, the task, the error and the argument values of each job."),
       pagination(data, route),
     ];

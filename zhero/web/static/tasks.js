@@ -47,7 +47,17 @@ const pauseBadges = (task) => task.pauses.map((pause) => pill("wait", `paused ${
 const availabilityCell = (task) => (task.pauses.length ? pauseBadges(task)
   : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : pill("bad", "no member"));
 
-const actionButtons = ({ name, pauses }) => [button("Enqueue", () => openEnqueueDialog(name)), pauseButton({ task: name }, name, pauses.length > 0)];
+// A pause of the whole task is added and lifted by itself, so that the pauses of some of its jobs outlast it.
+function actionButtons({ name, pauses }) {
+  const whole = pauses.find((pause) => !pause.limit && !Object.keys(pause.where).length);
+  return [
+    button("Enqueue", () => openEnqueueDialog(name)),
+    whole ? pauseButton({ rule: whole.rule }, name, true) : [pauseButton({ task: name }, name, false), pauses.length ? pauseButton({ task: name }, name, true) : null],
+  ];
+}
+
+// Return the list of the jobs that the timeline has counted. Unlike the Failed screen, it keeps a job that was retried.
+const endedUrl = (task, outcome, timeline) => screenUrl("history", { task, outcome, since: timeline.start });
 
 const limitButton = ({ name, override, now }) =>
   button("Limit", () => openLimitDialog({ name: `${name}()` }, `Limit ${name}`, override && { ...override, now }));
@@ -61,6 +71,7 @@ function trendCell({ p50_series, slowdown }) {
 }
 
 export const tasks = {
+  readsHistory: () => true,
   load: (route) => Promise.all([get("tasks"), loadTimeline(route)]),
   draw([data, timeline], route) {
     const summaries = new Map(Object.entries(timeline.tasks));
@@ -80,8 +91,8 @@ export const tasks = {
         ["Waiting", (task) => countLink(task.waiting, screenUrl("jobs", { task: task.name })), "number"],
         ["Running", (task) => countLink(task.running, screenUrl("running", { task: task.name })), "number"],
         ["Retrying", (task) => countLink(task.retrying, screenUrl("jobs", { task: task.name, stage: "retrying" }), "wait"), "number"],
-        ["Succeeded", (task) => countLink(task.succeeded, screenUrl("history", { task: task.name, outcome: "succeeded" })), "number"],
-        ["Failed", (task) => countLink(task.failed, screenUrl("failed", { task: task.name }), "bad"), "number"],
+        ["Succeeded", (task) => countLink(task.succeeded, endedUrl(task.name, "succeeded", timeline)), "number"],
+        ["Failed", (task) => countLink(task.failed, endedUrl(task.name, "failed", timeline), "bad"), "number"],
         ["Wait p95", (task) => formatDuration(task.wait_p95_ms), "number"],
         ["Run p50", (task) => formatDuration(task.p50_ms), "number"],
         ["Run p95", (task) => formatDuration(task.p95_ms), "number"],
@@ -89,6 +100,7 @@ export const tasks = {
         ["", (task) => (data.visitor.may_act ? actionButtons(task) : null), "actions"],
       ], matching, (task) => task.name)
         : emptyState("No tasks", nameFilter ? `No task name contains "${nameFilter}".` : "No member of this cluster defines a task."),
+      matching.length ? h("p", { class: "muted" }, "Succeeded and Failed count what has ended in this period, including jobs that were retried or discarded since.") : null,
     ];
   },
 };
@@ -113,6 +125,7 @@ function durationHistogram(buckets) {
 }
 
 export const task = {
+  readsHistory: () => true,
   load: (route) => Promise.all([get("task", { name: route.query.name ?? "", minutes: "no" }), loadTimeline(route, route.query.name)]),
   draw([data, timeline], route) {
     const { name } = data;
@@ -132,8 +145,8 @@ export const task = {
         tile("Waiting", formatCount(data.waiting), "due now", screenUrl("jobs", { task: name })),
         tile("Running", formatCount(data.running), "now", screenUrl("running", { task: name })),
         tile("Retrying", formatCount(data.retrying), "now", screenUrl("jobs", { task: name, stage: "retrying" })),
-        tile("Succeeded", formatCount(summary.succeeded), "in this period", screenUrl("history", { task: name })),
-        tile("Failed", formatCount(summary.failed), `${formatCount(summary.retried)} retried`, screenUrl("failed", { task: name }), summary.failed ? "bad" : ""),
+        tile("Succeeded", formatCount(summary.succeeded), "in this period", endedUrl(name, "succeeded", timeline)),
+        tile("Failed", formatCount(summary.failed), "in this period", endedUrl(name, "failed", timeline), summary.failed ? "bad" : ""),
         tile("Run time p50", formatDuration(summary.p50_ms), `p95 ${formatDuration(summary.p95_ms)}`)),
       charts(timeline),
       h("div", { class: "halves" },

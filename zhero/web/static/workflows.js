@@ -3,7 +3,7 @@
 import { get } from "./api.js";
 import { badge, emptyState, jobLink, panel, progressBar, screenUrl, stateStyle, table, tabs, timestamp, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
-import { loadOutcomeCounts } from "./finished.js";
+import { endingKey, loadOutcomeCounts } from "./finished.js";
 import { elapsedMs, formatCount, formatDuration, pluralize } from "./format.js";
 import { graph } from "./graph.js";
 import { cancelButton, retryButtons } from "./job-actions.js";
@@ -15,12 +15,15 @@ const LISTS = [["jobs", "Running"], ["failed", "Failed"], ["history", "Finished"
 const chosenList = (route) => LISTS.find(([name]) => name === route.query.list)?.[0] ?? "jobs";
 
 export const workflows = {
+  readsHistory: (route) => chosenList(route) === "history",
   async load(route) {
     const chosen = chosenList(route);
     const names = [...new Set([chosen, "jobs", "failed"])];
     const finished = await loadOutcomeCounts({ task: WORKFLOW_TASK });
     const lists = await Promise.all(names.map((name) => get(name, { task: WORKFLOW_TASK, after: (name === chosen && route.query.after) || "" })));
-    return { ...lists[0], totals: { ...Object.fromEntries(names.map((name, index) => [name, lists[index].total])), history: finished.all } };
+    // The count of the history can be older than the list. A list of one page is its own count.
+    const isWhole = chosen === "history" && !lists[0].more && !route.query.after;
+    return { ...lists[0], totals: { ...Object.fromEntries(names.map((name, index) => [name, lists[index].total])), history: isWhole ? lists[0].jobs.length : finished.all } };
   },
   draw(data, route) {
     return [
@@ -33,7 +36,7 @@ export const workflows = {
         ["Enqueued", (job) => timeCell(job.enqueued_at, data.now), "number"],
         ["Duration", (job) => formatDuration(elapsedMs(job.enqueued_at, job.ended_at ?? data.now)), "number"],
         ["Details", (job) => (job.error ? errorText(job.error) : progressBar(job.progress)), "wide"],
-      ], data.jobs, (job) => job.id) : emptyState("No workflows", "Workflows that you build with ", h("code", {}, "zhero.Flow"), " appear here."),
+      ], data.jobs, endingKey) : emptyState("No workflows", "Workflows that you build with ", h("code", {}, "zhero.Flow"), " appear here."),
       pagination(data, route),
     ];
   },
@@ -82,6 +85,7 @@ function actionButtons({ id, name, state, can_retry: canRetry, retry_obstacle: o
 }
 
 export const workflow = {
+  readsHistory: () => true,
   load: (route) => get("workflow", { id: route.query.id ?? "" }),
   draw(data) {
     const { workflow, now } = data;
