@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from . import _deferred
 from ._version import __version__
-from .core.schema.values import Progress
 from .errors import (
     AlreadyQueued,
     BindFailed,
@@ -64,30 +63,13 @@ from .errors import (
     TooMany,
     ZheroError,
 )
-from .runtime.execution.backoff import Backoff
-from .runtime.execution.children.hooks import child_index, on_child_start
-from .runtime.execution.context import Context, current
-from .steps.continuing import Continue
-from .steps.decorator import step
-from .steps.messages import Message
-from .steps.patches import patched
-from .steps.sleeps import sleep, sleep_sync
-from .streams.emit import emit
-from .streams.part import Part
-from .tasks.batch import BatchTask, batch
-from .tasks.decorator import task, task_from
-from .tasks.flow_values import StepFailure
-from .tasks.job import Job
-from .tasks.job_filter import JobFilter
-from .tasks.limits import Limit
-from .tasks.middleware import Carry, EnqueueContext, Middleware
-from .tasks.task import Task
-from .tasks.unique import Unique
-from .units import Duration
-from .views.outcomes import MemberOutcome, Outcomes
 
-if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
+# This import passes the id of a test run on to subprocesses.
+from .settings import process_kind as _process_kind  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
     from .client import Client
+    from .core.schema.values import Progress
     from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
     from .hosting.serving import run, serve
     from .hub import Hub
@@ -95,9 +77,29 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .producer.default import enqueue_sync, get_hub
     from .queries.failures import FailureGroup, FailureGroups
     from .queries.workflows import WorkflowStep, WorkflowView
+    from .runtime.execution.backoff import Backoff
+    from .runtime.execution.children.hooks import child_index, on_child_start
+    from .runtime.execution.context import Context, current
+    from .steps.continuing import Continue
+    from .steps.decorator import step
+    from .steps.messages import Message
+    from .steps.patches import patched
+    from .steps.sleeps import sleep, sleep_sync
+    from .streams.emit import emit
+    from .streams.part import Part
+    from .tasks.batch import BatchTask, batch
+    from .tasks.decorator import task, task_from
     from .tasks.draft import Draft
     from .tasks.dynamic_schedules.plan import Plan
     from .tasks.flow import Flow, FlowStep
+    from .tasks.flow_values import StepFailure
+    from .tasks.job import Job
+    from .tasks.job_filter import JobFilter
+    from .tasks.limits import Limit
+    from .tasks.middleware import Carry, EnqueueContext, Middleware
+    from .tasks.task import Task
+    from .tasks.unique import Unique
+    from .units import Duration
     from .views.deaths import DeathView
     from .views.durable_steps import DurableStepView
     from .views.erasures import ErasureReport
@@ -106,6 +108,7 @@ if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
     from .views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
     from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
     from .views.outboxes import OutboxView
+    from .views.outcomes import MemberOutcome, Outcomes
     from .views.problems import Problem
     from .views.queues import QueueView
     from .views.reasons import WaitReason

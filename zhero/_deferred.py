@@ -1,7 +1,8 @@
-"""The public names that need the engine, which a module that only defines tasks does not import.
+"""The public names, which the package imports in two steps so that a process loads only what it needs.
 
-All of them are imported in one step: when one of them is first used, when a node is created, or at the first enqueue
-without a node. Nothing is imported after that step, because a deploy may replace these files while a process runs.
+The names that define tasks follow at the first use of any public name. Those that need the engine follow when one of
+them is first used, when a node is created, or at the first enqueue without a node. Nothing is imported after that step,
+because a deploy may replace these files while a process runs. `lazy import` would load each name at its own time.
 """
 
 import contextlib
@@ -10,9 +11,32 @@ import sys
 from importlib import import_module
 
 from ._version import __version__
-from .tasks import running_nodes
 
-MODULES = [
+DEFINITION_MODULES = [
+    "core.schema.values",
+    "runtime.execution.backoff",
+    "runtime.execution.children.hooks",
+    "runtime.execution.context",
+    "steps.continuing",
+    "steps.decorator",
+    "steps.messages",
+    "steps.patches",
+    "steps.sleeps",
+    "streams.emit",
+    "streams.part",
+    "tasks.batch",
+    "tasks.decorator",
+    "tasks.flow_values",
+    "tasks.job",
+    "tasks.job_filter",
+    "tasks.limits",
+    "tasks.middleware",
+    "tasks.task",
+    "tasks.unique",
+    "units",
+    "views.outcomes",
+]
+ENGINE_MODULES = [
     "client",
     "history.views",
     "hosting.serving",
@@ -39,11 +63,22 @@ MODULES = [
 
 
 @functools.cache
+def import_definitions() -> None:
+    """Import the public names that a module needs to define tasks, and that their jobs use."""
+    _import_names(DEFINITION_MODULES)
+
+
+@functools.cache
 def import_engine() -> None:
-    """Import `MODULES`, and add the public names that they have to the package."""
+    """Import all public names."""
+    import_definitions()
+    _import_names(ENGINE_MODULES)
+
+
+def _import_names(modules: list[str]) -> None:
     _require_same_version()
     package = sys.modules["zhero"]
-    for module in [import_module(f"zhero.{name}") for name in MODULES]:
+    for module in [import_module(f"zhero.{name}") for name in modules]:
         for name in vars(module).keys() & package.__all__:
             vars(package).setdefault(name, getattr(module, name))
 
@@ -64,13 +99,12 @@ def get_name(name: str) -> object:
     package = sys.modules["zhero"]
     if name not in package.__all__:
         raise AttributeError(f"module 'zhero' has no attribute {name!r}", name=name, obj=package)
-    import_engine()
+    import_definitions()
+    if name not in vars(package):
+        import_engine()
     return vars(package)[name]
 
 
 def list_names() -> list[str]:
     package = sys.modules["zhero"]
     return sorted({*vars(package), *package.__all__})
-
-
-running_nodes.set_engine_importer(import_engine)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -102,6 +103,39 @@ def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     assert core == {"lazy_dataclass", "limits", "rules", "schema"}
 
 
+def modules_of_command(*arguments: str, folder: Path) -> set[str]:
+    program = "import sys; from zhero.cli.main import main; assert main() == 0; print(*sys.modules, file=sys.stderr)"
+    done = subprocess.run(
+        [sys.executable, "-c", program, *arguments], cwd=folder, capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 0, done.stderr
+    return {".".join(name.split(".")[:depth]) for name in done.stderr.split() for depth in (1, 2, 3)}
+
+
+def test_help_loads_only_the_parser(tmp_path: Path) -> None:
+    loaded = modules_of_command("--help", folder=tmp_path)
+    assert "zhero.cli.parser" in loaded
+    assert not loaded & {"asyncio", "importlib.metadata", "msgpack", "zmq", "zhero.core", "zhero.runtime"}
+
+
+def test_status_loads_a_client_and_no_node() -> None:
+    node = zhero.Node([])
+    node.start()
+    try:
+        loaded = modules_of_command("status", folder=Path.cwd())
+    finally:
+        node.stop()
+    assert "zhero.client" in loaded
+    assert not loaded & {"zhero.node", "zhero.core.engine", "sqlite3", "zhero.web", "importlib.metadata"}
+
+
+def test_import_alone_marks_a_test_run(tmp_path: Path) -> None:
+    program = "import os, _pytest.main, zhero; print(os.environ['_ZHERO_PYTEST_RUN'] == str(os.getpid()))"
+    variables = {name: value for name, value in os.environ.items() if name != "_ZHERO_PYTEST_RUN"}
+    variables["PYTEST_VERSION"] = pytest.__version__
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=variables, text=True) == "True\n"
+
+
 def test_importing_patches_nothing(tmp_path: Path) -> None:
     program = """
 import importlib.metadata, importlib.util, signal, sys
@@ -138,7 +172,10 @@ def test_public_names_are_those_that_type_checkers_see() -> None:
     tree = ast.parse(Path(zhero.__file__).read_text())
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level and node.module]
     declared = {
-        item.name: getattr(sys.modules[f"zhero.{node.module}"], item.name) for node in imports for item in node.names
+        item.name: getattr(sys.modules[f"zhero.{node.module}"], item.name)
+        for node in imports
+        for item in node.names
+        if not item.asname
     }
     assert public == declared
     assert set(zhero.__all__) <= set(dir(zhero))

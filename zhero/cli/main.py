@@ -9,34 +9,38 @@
 | 130 | Interrupted by Ctrl-C. |
 
 An error is printed as one line on stderr, without a traceback. A closed output pipe is not an error.
+
+Imports are lazy, so that each command loads only its own modules. It does so before it begins its work.
 """
 
 import argparse
-import asyncio
-import importlib.metadata
 import io
 import os
 import sys
 from collections.abc import Sequence
 from pathlib import PurePath
 from typing import cast
+lazy import asyncio
 
-from ..client import Client
-from ..cluster.identity import make_key_file
-from ..cluster.secrets import generate as generate_key
-from ..cluster.secrets import make_secret_file
+from .._version import __version__
 from ..errors import ConfigError, JobNotFound, NotReached, TaskError, ZheroError
-from ..settings import resolve as settings
-from ..settings.schema import schema
 from ..system.terminals import is_output_closed
-from .commands import COMMANDS
-from .completion import completion_script
-from .doctor import doctor
-from .generate import generate
-from .job_details import explain_missing_job
 from .output import print_notice, show_json, show_table
 from .parser import build_parser, connection_settings
-from .run import run
+lazy from ..client import Client
+lazy from ..cluster.identity import make_key_file
+lazy from ..cluster.secrets import generate as generate_key
+lazy from ..cluster.secrets import make_secret_file
+lazy from ..settings import resolve as settings
+lazy from ..settings.schema import schema
+lazy from .check_replay import check_replay
+lazy from .commands import COMMANDS
+lazy from .completion import completion_script
+lazy from .doctor import doctor
+lazy from .exports import run_export_command
+lazy from .generate import generate
+lazy from .job_details import explain_missing_job
+lazy from .run import run
 
 SUCCESS, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
 
@@ -47,7 +51,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on a character that the terminal cannot show.
     try:
-        parser = build_parser(_version())
+        parser = build_parser(__version__)
         args = parser.parse_command(argv)
         if args.command is None:
             parser.print_help()
@@ -94,12 +98,8 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
     if args.command == "doctor":
         return doctor(args)
     if args.command == "check-replay":
-        from .check_replay import check_replay  # Imported late: no other command needs a test node.
-
         return check_replay(args)
     if args.command in ("export", "import") or getattr(args, "data_dir", None) or getattr(args, "salvage", False):
-        from .exports import run_export_command  # Imported late: most commands need no database.
-
         return run_export_command(args)
     return asyncio.run(_run_client_command(args))
 
@@ -130,10 +130,3 @@ def _exit_code(error: Exception) -> int:
     if isinstance(error, NotReached):
         return NOT_REACHED
     return WRONG_USAGE if isinstance(error, ConfigError | TaskError) else FAILED
-
-
-def _version() -> str:
-    try:
-        return importlib.metadata.version("zhero")
-    except importlib.metadata.PackageNotFoundError:  # Running from a source tree without installation.
-        return "unknown"

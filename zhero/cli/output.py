@@ -15,8 +15,8 @@ from datetime import datetime
 
 from ..diagnostics.logger import printable, printable_json
 from ..views.local_times import format_time
-from ..views.models import to_json_value
-from ..views.redaction import redact_keys
+lazy from ..views.models import to_json_value
+lazy from ..views.redaction import redact_keys
 
 CELL_MAX_LENGTH = 60
 """The maximum number of characters in a table cell. Longer values are truncated."""

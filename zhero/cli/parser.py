@@ -16,19 +16,21 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NoReturn, cast
 
-from ..cluster.directory import PORT_MAX
-from ..core.limits import DURATION_MAX_MS
-from ..core.rules.search import STATES_BY_STAGE
-from ..core.rules.tags import check_tags
 from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
 from ..hosting.console_log import add_level_option
 from ..units import number_or_text, parse_duration
-from ..views.redaction import redact_keys
 from .limit_options import add_limit_options, limit_options_problem
 from .output import print_notice
 from .times import lacks_date, parse_time
+lazy from ..cluster.directory import PORT_MAX
+lazy from ..core.limits import DURATION_MAX_MS
+lazy from ..core.rules.tags import check_tags
+lazy from ..views.problems import KINDS
+lazy from ..views.redaction import redact_keys
 
+STAGES = ("waiting", "scheduled", "retrying", "suspended", "running")
+"""The values of `--stage`. Importing them from the core would slow down `zhero --help`."""
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
 REFRESH_MIN_S, REFRESH_MAX_S = 0.1, 3600
@@ -211,7 +213,7 @@ def _add_cluster_queries(add: _AddCommand) -> None:
 def _add_job_queries(add: _AddCommand) -> None:
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
     failed = add("failed", "list permanently failed jobs, newest first", "zhero failed --since 12h --group")
-    jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
+    jobs.add_argument("--stage", choices=STAGES, help="list only jobs in this stage")
     grouping = failed.add_mutually_exclusive_group()
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
     grouping.add_argument("--attempts", action="store_true", help="count failed attempts instead, also retried ones")
@@ -306,7 +308,7 @@ def _add_cancel(cancel: argparse.ArgumentParser) -> None:
     cancel.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
     cancel.add_argument("--all", type=_parse_text, metavar="TASK", help="cancel the waiting jobs of this task")
     _add_exact_filter(cancel, "cancel the waiting jobs")
-    stages = [stage for stage in STATES_BY_STAGE if stage != "running"]
+    stages = [stage for stage in STAGES if stage != "running"]
     cancel.add_argument("--stage", choices=stages, help="cancel the jobs in this stage")
     cancel.add_argument(
         "--text", type=_parse_text, help="cancel the waiting jobs whose arguments or error contain this"
@@ -691,8 +693,6 @@ def _parse_address(text: str) -> tuple[str, int]:
 
 
 def _parse_problem_kind(text: str) -> str:
-    from ..views.problems import KINDS  # Imported late: `zhero --help` starts faster without the views.
-
     if text not in KINDS:
         raise argparse.ArgumentTypeError(f"{text!r} is not a kind of problem; choose from {', '.join(KINDS)}")
     return text

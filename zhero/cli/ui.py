@@ -3,17 +3,16 @@
 import argparse
 import asyncio
 import logging
-import webbrowser
+lazy import webbrowser
 
 from ..client import Client
 from .output import print_notice
+lazy from ..web.server import DashboardServer
+lazy from ..web.site import Dashboard
 
 
 async def ui(client: Client, args: argparse.Namespace) -> bool:
     """Serve the dashboard, and open it in a browser if one is available."""
-    from ..web.server import DashboardServer  # Imported late: other commands do not need it.
-    from ..web.site import Dashboard
-
     site = Dashboard(client, read_only=args.read_only)
     if args.print_token:
         print(site.tokens()[0])

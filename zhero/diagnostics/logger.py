@@ -68,4 +68,7 @@ class ZheroLogger(logging.Logger):
             self.log(level, "%s", text, extra=extra, stacklevel=3)
 
 
+COLOURS = ("black", "red", "green", "yellow", "blue", "magenta", "cyan", "white", "grey", "gray", "bold")
+"""The colour names that `Node.log` accepts instead of a severity."""
+
 LOG = ZheroLogger("zhero")

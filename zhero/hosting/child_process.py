@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
+from .._deferred import import_definitions
 from ..channel import Channel, set_parent_node
 from ..core.schema.requests import Answer, Call
 from ..hub import Hub
@@ -74,6 +75,7 @@ class _ParentChannel(Channel):
 
 def main() -> None:
     """Run the fork server or a child process."""
+    import_definitions()  # A job may first use one of these names after a deploy has replaced the files.
     fork_server.main(_connect)
 
 

@@ -10,7 +10,7 @@ import logging
 import sys
 from collections.abc import Generator
 
-from ..node import COLOURS
+from ..diagnostics.logger import COLOURS
 from ..system.terminals import enable_escapes
 
 LEVELS = ("debug", "info", "warning", "error", "critical")

@@ -4,12 +4,12 @@ Test runners and auto-reloaders load the application's code. They must not join 
 which may be running on the same machine.
 """
 
-import asyncio
 import os
 import signal
 import sys
 import time
 from importlib.util import find_spec
+lazy import asyncio
 
 from ..concurrency.loaded_modules import loaded_module
 from ..concurrency.reloader_exit import is_reloader_child

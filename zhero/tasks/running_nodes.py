@@ -8,6 +8,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Protocol, cast
 
+from .._deferred import import_engine
 from ..errors import NotBound, ParamsInvalid, TaskNotFound
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import PREFIX, fixture_hint
@@ -47,12 +48,11 @@ outbox_tasks: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
 _created_nodes: weakref.WeakKeyDictionary[HubBase, dict[str, str]] = weakref.WeakKeyDictionary()
 """Each node of this process, with the environment variables from which it read its settings."""
 _fallback: Callable[[str, Any], HubBase]
-_import_engine: Callable[[], None]
 
 
 def add_created_node(node: HubBase) -> None:
     """Record a new node. Its settings apply to `enqueue_sync` even while it is not running."""
-    _import_engine()  # A running node must need no further import, even if this one was imported from its own module.
+    import_engine()  # A running node must need no further import, even if this one was imported from its own module.
     _created_nodes[node] = setting_variables()
     for function in on_node_created:
         function()
@@ -82,12 +82,6 @@ def created_nodes(variables: dict[str, str]) -> list[HubBase]:
 def setting_variables() -> dict[str, str]:
     """Return the environment variables that hold settings."""
     return {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIX)}
-
-
-def set_engine_importer(import_engine: Callable[[], None]) -> None:
-    """Set the function that imports the rest of the package, which includes the module that calls `set_fallback`."""
-    global _import_engine
-    _import_engine = import_engine
 
 
 def set_fallback(producer_for: Callable[[str, Any], HubBase]) -> None:
@@ -183,7 +177,7 @@ def any_hub(name: str, task: object) -> HubBase:
         return chosen
     if nodes:
         raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")
-    _import_engine()
+    import_engine()  # One of its modules calls `set_fallback`.
     return _fallback(name, task)
 
 

@@ -9,8 +9,9 @@ from datetime import UTC, datetime
 import pytest
 
 from zhero.cli.main import main
-from zhero.cli.parser import build_parser
+from zhero.cli.parser import STAGES, build_parser
 from zhero.cluster.secrets import generate as generate_key
+from zhero.core.rules.search import STATES_BY_STAGE
 
 Capture = pytest.CaptureFixture[str]
 
@@ -136,3 +137,7 @@ def test_version_option_prints_the_version(capsys: Capture) -> None:
 @pytest.mark.parametrize(("argv", "name"), [(["mail"], "mail"), (["--name", "mail"], "mail"), ([], None)])
 def test_every_list_takes_its_task_in_both_ways(command: str, argv: list[str], name: str | None) -> None:
     assert build_parser("0").parse_command([command, *argv]).name == name
+
+
+def test_stages_are_those_that_the_core_can_select() -> None:
+    assert tuple(STATES_BY_STAGE) == STAGES

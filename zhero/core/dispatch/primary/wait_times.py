@@ -9,10 +9,10 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-from ...jobs.shard import Shard
 from ...schema.ids import JobId
 from ...schema.records import InFlightBatch, JobRecord
 from ...schema.requests import DURATION_BUCKETS_MS
+lazy from ...jobs.shard import Shard
 
 _STEPS = (10, 12, 15, 18, 20, 25, 30, 35, 40, 50, 60, 70, 85)
 WAIT_BOUNDS_MS: tuple[int, ...] = (*range(10), *[step * 10**power for power in range(9) for step in _STEPS])
