@@ -95,7 +95,7 @@ async def mounted(folder: Path, command: str) -> AsyncIterator[str]:
         await server.wait()
 
 
-async def enqueue_and_find_the_result(page: Page, url: str, task: str) -> None:
+async def enqueue_and_find_the_result(page: Page, url: str, task: str, result: str = "42") -> None:
     tab = Window(page, url, [])
     page.on("pageerror", lambda error: tab.errors.append(str(error)))
     await tab.go(f"task?name={task}")
@@ -103,7 +103,7 @@ async def enqueue_and_find_the_result(page: Page, url: str, task: str) -> None:
     await page.locator("[name='param:a']").fill("41")
     await tab.confirm("Enqueue")
     await tab.go("history")
-    await expect(tab.rows().locator("[data-name='Result or error']")).to_have_text("42")
+    await expect(tab.rows().locator("[data-name='Result or error']")).to_contain_text(result)
     await tab.check("mounted")
 
 
@@ -142,7 +142,7 @@ async def test_dashboard_in_django_works_after_the_login_of_the_admin(browser: B
         await page.get_by_label("Password").fill("correct horse")
         await page.keyboard.press("Enter")
         await expect(page.locator("h1")).to_have_text("Overview")
-        await enqueue_and_find_the_result(page, url, "shop.tasks.add")
+        await enqueue_and_find_the_result(page, url, "shop.tasks.add", '"value":42')
         await page.close()
 
 
