@@ -23,6 +23,7 @@ a closure do not identify a call, `enqueue` and `send` are not saved, and step k
 from binascii import crc32
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
+from functools import cache
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -273,6 +274,10 @@ def pack_append(record: bytes, entries: Iterable[bytes]) -> tuple[bytes, int]:
     return overlap + data + checksum, len(record) - OVERLAP_BYTES
 
 
+# The call of an enumeration would take a third of the time for which a record is read.
+_kind_of, _outcome_of = cache(CallKind), cache(EntryOutcome)
+
+
 def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
     """Yield the entries of a step record, oldest first. Any other checkpoint has none.
 
@@ -294,7 +299,7 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
                 origin = details[7:8]
                 origins[kind, name] = origin[0] if origin else origins.get((kind, name), b"")
                 details[6:] = None, origins[kind, name], *details[8:13]
-            entry = RecordEntry(CallId(CallKind(kind), name, digest, branch, number), EntryOutcome(outcome), *details)
+            entry = RecordEntry(CallId(_kind_of(kind), name, digest, branch, number), _outcome_of(outcome), *details)
             if entry.has_step_end:
                 end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms
                 entry = entry._replace(until_ms=end_ms)

@@ -42,6 +42,8 @@ _ATTRIBUTES: dict[type, tuple[str, str]] = {
 _WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper")
 """The awaitables that the interpreter puts around a coroutine or a generator. Their types have no public names."""
 _EXITS = ("__exit__", "__aexit__")
+_OWN_PACKAGE = "zhero.steps."
+"""It has most frames of a waiting task. Apart from the self-check, they open no timeout and no unsafe block."""
 _GENERATOR_MANAGERS = ("_GeneratorContextManager", "_AsyncGeneratorContextManager")
 
 
@@ -171,6 +173,8 @@ class Stack:
     def _read_frame(self, coroutine: object, frame: FrameType) -> None:
         function = Function(str(frame.f_globals.get("__name__")), frame.f_code.co_qualname)
         self.functions.append(function)
+        if function.module.startswith(_OWN_PACKAGE) and function.module != __name__:
+            return
         values = gc.get_referents(coroutine)
         in_cells = gc.get_referents(*[value for value in values if type(value) is CellType])
         self.contexts += [value for value in values + in_cells if type(value) is Context]

@@ -162,7 +162,7 @@ class _Invocation:
                 f"task {prepared.template.task}: the arguments are {size} bytes when encoded, more than the "
                 f"{self._hub._payload_max_bytes} allowed (max_payload): store large data elsewhere and pass its key"
             )
-        await self._run.begin()
+        await self._run.begin(only_saves=True)
         parent = display_id(self._job.job, self._job.header.key)[:_PARENT_ID_LENGTH]
         self._key = child_key(parent, os.urandom(_TOKEN_BYTES))
         self._child = keyed_id(self._task, self._key)

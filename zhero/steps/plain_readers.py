@@ -38,7 +38,7 @@ class PlainReader:
         run, state = self._run, self._run.state
         self._require_unread()
         if not call.saved:
-            await run.begin()
+            await run.begin(only_saves=True)
             until_ms = 0 if timeout_ms is None else state.now_ms() + timeout_ms
             call.saved.append(call.entry(EntryOutcome.WAITING, types, until_ms=until_ms))
             await state.save(call.saved[0])

@@ -419,8 +419,12 @@ class Run:
         generation = continuation_of(run.header.carried).generation
         return digest_of_call(call, KEY_BYTES, run.job.to_bytes(16) + (b"%d" % generation if generation else b""))
 
-    async def begin(self) -> None:
-        """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch."""
+    async def begin(self, *, only_saves: bool = False) -> None:
+        """Return when the calling branch may do something that is not in the record. Otherwise unwind the branch.
+
+        Args:
+            only_saves: Whether the branch begins by saving an entry.
+        """
         current, claim_count = current_branch(), self.replay.claim_count
         is_main, has_replayed = current == self.state.scope.main, claim_count != self._settled_claim_count
         has_foreign_error = any(branch != current for branch in [*self.state.deferred.values()])
@@ -430,7 +434,7 @@ class Run:
             self._settled_claim_count = claim_count
         self.state.require_open()
         # An empty append shows that the cluster can store steps, before the first one has any effect.
-        if self.state.deferred or not self.state.running.run.checkpoint:
+        if self.state.deferred or not (only_saves or self.state.running.run.checkpoint):
             await self.state.save_deferred()
         if not self.state.is_cancelled:
             await self.waits.leave_if_stopping()
@@ -450,7 +454,7 @@ class Run:
         self.waits.memory.end()
         self.mail.close()
         after_error = self.timeouts.entries_after_error(is_snooze=isinstance(error, Snooze))
-        if not isinstance(error, Snooze):
+        if not (isinstance(error, Snooze) or self.state.is_suspended):
             after_error += self.state.unsaved_failures()
         if is_over := error is None or isinstance(error, Continuing):
             for call in self._receiving.copy().values():

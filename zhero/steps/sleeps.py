@@ -47,7 +47,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
     digest = b"" if name or isinstance(until, datetime) else str(length_ms).encode()
     async with run.call(Request(CallKind.SLEEP, name, digest)) as call:
         if not call.saved:
-            await run.begin()
+            await run.begin(only_saves=True)
             call.saved.append(call.entry(EntryOutcome.WAITING, duration_ms=length_ms, until_ms=now_ms + length_ms))
             await run.state.save(call.saved[0])
         if call.saved[-1].outcome is EntryOutcome.WAITING:

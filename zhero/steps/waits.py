@@ -85,6 +85,7 @@ class Waits:
         self._inspection: _Inspection | None = None
         self._inspect_at = 0.0
         self._has_timers = False
+        self._may_be_alone = True
         self.memory = MemoryWaiter(state)
 
     async def wait(self, wait: BranchWait) -> None:
@@ -215,6 +216,8 @@ class Waits:
         activity, last = self._state.activity, self._current_inspection()
         if last is not None and time.monotonic() < last.repeat_at:
             return last.request
+        if self._may_be_alone:
+            await self._suspend_if_alone(activity)
         if not await self._settles():
             return None
         if (now := time.monotonic()) < self._inspect_at:  # Another branch has just looked.
@@ -236,6 +239,15 @@ class Waits:
         interval_s = min((now - idle_since) ** 2, INSPECT_MAX_S)
         self._inspection = _Inspection(request, activity, idle_since, now + interval_s)
         return request
+
+    async def _suspend_if_alone(self, activity: int) -> None:
+        """Suspend a coroutine that has started no other work, without the pause in which branches reach their calls."""
+        state, self._may_be_alone = self._state, False
+        if len(state.owners) > 1 or not isinstance(state.scope.main, asyncio.Task) or state.busy_count:
+            return
+        is_idle = await self._saves_nothing(activity) and await self._find_obstacle() is None
+        if is_idle and self._is_idle_since(activity) and not self._timeouts.is_due_within(LIVE_WAIT_MS):
+            self._suspend()
 
     async def _saves_nothing(self, activity: int) -> bool:
         """Save what the next run must know. Return False if there was anything, or if a branch has continued."""
