@@ -210,6 +210,10 @@ def _is_long(call: Call) -> bool:
     return isinstance(call, LONG_CALLS) and not _is_enqueue_lookup(call)
 
 
+def _changes_failed_job(call: Call) -> bool:
+    return type(call) is DiscardFailedJob or (type(call) is RetryFailedJob and call.checkpoint is None)
+
+
 def _is_enqueue_lookup(call: Call) -> bool:
     return type(call) is AwaitResult and call.sent_to is not None
 
@@ -601,9 +605,9 @@ class ClientChannel(Channel):
                 return in_flight.future.result()
             in_flight.is_sent = True
             in_flight.timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
-            # Small enqueues share a frame, and with it a journal write. So do the cancellations by filter. Queries do
+            # Small enqueues share a frame, and with it a journal write. So do the changes of many jobs. Queries do
             # not, because a node replies to one frame with one frame, and their replies might not fit.
-            is_bulk = type(call) is CancelJob and call.if_waiting
+            is_bulk = (type(call) is CancelJob and call.if_waiting) or _changes_failed_job(call)
             if is_bulk or (self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call)):
                 connection.send_soon(ClientRequest(ref, call))
             else:
