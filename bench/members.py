@@ -73,7 +73,7 @@ ROOT = Path(__file__).parents[1]
 # --- child process ----------------------------------------------------------------------------------------------------
 
 
-async def run_child(name: str, profile: str) -> None:
+async def run_child(name: str, profile: Any) -> None:
     """Run a node, and report each member that dies.
 
     The node starts at the first line on stdin. Each line is a number of members, and the reply follows when the node

@@ -112,4 +112,4 @@ async def import_rows(count: int) -> None:
         await zhero.current().save({"row": number})
 
 
-TASKS: list[zhero.Task[..., Any]] = [value for value in globals().values() if isinstance(value, zhero.Task)]
+TASKS = [value for value in globals().values() if isinstance(value, zhero.Task)]
