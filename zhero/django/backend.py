@@ -11,9 +11,11 @@ from importlib import import_module
 from typing import Any, cast
 
 from ..channel import Channel, channel_of, require_no_event_loop
+from ..codec.values import decode
 from ..concurrency.blocking import running_loop
-from ..core.schema.ids import format_job_id, parse_job_id
-from ..core.schema.requests import FindJob
+from ..core.schema.ids import JobId, format_job_id, parse_job_id
+from ..core.schema.requests import AwaitResult, FindJob, JobResult
+from ..core.schema.values import Outcome, Status
 from ..errors import (
     ConfigError,
     JobExpired,
@@ -29,7 +31,7 @@ from ..hub import Hub
 from ..outbox.outbox import bypasses_outbox
 from ..producer.after_commit import ask_or_keep
 from ..producer.django_commit import awaited_connections, send_after_commit
-from ..queries.jobs import find
+from ..queries.jobs import look_up, queued_view, with_job_id
 from ..runtime.execution.context import RUNNING
 from ..settings.process_kind import is_test
 from ..tasks.django_backend import main_alias
@@ -37,7 +39,7 @@ from ..tasks.enqueue import Prepared, prepare, submit
 from ..tasks.task import OPTIONS
 from ..tasks.template import HubBase, definition_of
 from ..tasks.transactions import outside_loop, submit_once
-from ..views.models import JobView
+from ..views.models import JobView, to_job_view
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
@@ -66,10 +68,13 @@ from .results import from_job, from_record, from_unfinished, mark_refused, new_r
 RESULT_WAIT_S = 5.0
 """The timeout for fetching the stored result of a finished job."""
 LOOKUP_HEAD_START_S = 0.05
-"""How long `get_result` waits for its first query before it also sends a second query.
+"""How long `get_result` waits for one query before it sends the next.
 
-The first query searches the unfinished jobs. The second query searches the stored results of finished jobs.
+The queries search the stored results, then the unfinished jobs, and then the results and the history.
 """
+
+type _Queued = tuple[JobView, dict[str, str]]
+"""An unfinished or failed job with its headers."""
 
 
 _OPTIONS = tuple(name for name in OPTIONS.names if name not in ("name", "priority", "queue", "factory"))
@@ -405,10 +410,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Return the current `TaskResult` of a job. This is the async version of `get_result`."""
         hub, result_id = self._process.hub(), str(result_id)
         try:
-            job, returned = await _look_up(hub, result_id)
-            headers = await _headers_of(hub, job) if job is not None else {}
-            if headers is None:  # the job has finished meanwhile, so the view is outdated
-                job, returned = await _look_up(hub, result_id)
+            queued, returned = await _look_up(hub, result_id)
+            job, headers = queued or (None, {})
             target = job.params[TARGET] if job is not None and job.name == REDIRECT else target_in(returned)
             if target is not None:
                 return await self.aget_result(target)
@@ -430,7 +433,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             ) from error
         backend_task = self._find(job.name)
         call = backend_task.arguments.to_call(
-            job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0
+            job.params, headers, job.enqueued_at.timestamp() if job.enqueued_at else 0
         )
         return from_job(
             backend_task.origin,
@@ -505,12 +508,15 @@ def _is_task_options(value: Any) -> bool:
     return all(isinstance(path, str) and isinstance(options, Mapping) for path, options in items)
 
 
-async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
+async def _look_up(hub: Hub, job_id: str) -> tuple[_Queued | None, Any]:
     """Look up a job by its id.
 
-    Return `(view, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
+    Return `(queued, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
     """
-    view = asyncio.ensure_future(hub._queued_job(job_id))  # pyright: ignore[reportPrivateUsage]
+    channel = channel_of(hub)
+    if (outcome := await _stored_success(channel, job_id)) is not None:
+        return None, decode(outcome.result)
+    view = asyncio.ensure_future(with_job_id(channel, job_id, partial(_find_queued, channel)))
     lookups: list[asyncio.Future[Any]] = [view]
     try:
         await asyncio.wait(lookups, timeout=LOOKUP_HEAD_START_S)
@@ -532,11 +538,24 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
         await asyncio.gather(*lookups, return_exceptions=True)
 
 
-async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
-    job_id = parse_job_id(job.id)
-    if job_id is not None and (found := await find(channel_of(hub), FindJob(job_id))):
-        return dict(found[0].carried)
-    return None  # The job has just finished, or it has a caller-supplied id.
+async def _stored_success(channel: Channel, job_id: str) -> Outcome | None:
+    """Return the outcome of a job that has succeeded, if one call finds it soon. This is the cheapest query."""
+    if (job := parse_job_id(job_id)) is None:
+        return None
+    try:
+        async with asyncio.timeout(LOOKUP_HEAD_START_S):
+            answer = await channel.ask(AwaitResult(job, if_finished=True))
+    except TimeoutError:
+        return None
+    if type(answer) is not JobResult or answer.children is not None:
+        return None
+    return answer.outcome if answer.outcome.status is Status.SUCCEEDED and answer.outcome.failure is None else None
+
+
+async def _find_queued(channel: Channel, job: JobId) -> _Queued:
+    info = (await look_up(channel, FindJob(job))).jobs[0]
+    view = to_job_view(info) if info.node is None else await queued_view(channel, job)  # That adds the node's name.
+    return view, dict(info.carried)
 
 
 def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
