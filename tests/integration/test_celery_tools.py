@@ -159,6 +159,18 @@ def test_each_revocation_applies_for_three_hours(monkeypatch, revoked_at_hours):
         node.stop(0)
 
 
+def test_revocation_lasts_if_it_is_checked_while_its_job_waits():
+    node = TestNode([revocation.revoked])
+    node.start()
+    try:
+        node.enqueue_sync(revocation.revoked, id="revoked key", run_in="1m")
+        assert revocation.is_revoked(node, "key")
+        node.advance_sync(timedelta(hours=2.9))
+        assert [revocation.is_revoked(node, key) for key in ("key", "other")] == [True, False]
+    finally:
+        node.stop(0)
+
+
 MIXED = """
 import sys, zhero, zhero.celery
 from celery import Celery

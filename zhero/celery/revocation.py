@@ -5,6 +5,7 @@ outcome of a job whose custom id is derived from the key, as in zhero 0.3.0. Tha
 outcome (`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
 """
 
+import asyncio
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -48,11 +49,18 @@ def is_revoked(hub: Hub, key: str) -> bool:
 
 def _use_id(hub: Hub, job_id: str) -> bool:
     """Enqueue a job with this id, and return whether the id was free."""
-    with suppress(JobNotFound, JobOutOfReach):  # An expired job frees its id, but the next one would last for `id_ttl`.
-        wait_in_slot(hub, hub.cancel(job_id), needs_loop=True)  # This raises only if the id is unused.
+    if wait_in_slot(hub, _is_used(hub, job_id)):  # An expired job frees its id, but the next would last for `id_ttl`.
         return False
     # Any outcome will do, so the job expires at once unless a slot is free.
     return not hub.enqueue_sync(revoked.name, id=job_id, expires=0.001, enqueue_on_commit=False).existed
+
+
+async def _is_used(hub: Hub, job_id: str) -> bool:
+    try:
+        await hub.cancel(job_id)  # Any outcome will do for a record. This raises only if the id is unused.
+    except JobNotFound, JobOutOfReach:
+        return False
+    return True
 
 
 def _id_in_hour(key: str, hour: int) -> str:
@@ -60,15 +68,16 @@ def _id_in_hour(key: str, hour: int) -> str:
 
 
 async def _has_record(hub: Hub, key: str) -> bool:
-    with suppress(JobNotFound, JobOutOfReach):
-        # This call has no effect. It raises for an unused id, which `result` would first look up in the history.
-        await hub.wake(f"revoked {key}")
-        with suppress(JobFailed):
-            await hub.result(f"revoked {key}")
-        return True
-    try:
-        # This record counts even if its outcome has expired. `cancel` raises only if the id is unused.
-        await hub.cancel(_id_in_hour(key, int(time.time()) // _HOUR_S))
-    except JobNotFound, JobOutOfReach:
-        return False
-    return True
+    first, repeated = f"revoked {key}", _id_in_hour(key, int(time.time()) // _HOUR_S)
+    # Every task asks this. The lookup of an unused id takes two rounds to all members, which these two share.
+    lookups = [asyncio.create_task(_is_used(hub, job_id)) for job_id in (first, repeated)]
+    await asyncio.gather(*lookups, return_exceptions=True)  # After an error, the other must not outlive the loop.
+    has_first, has_repeated = (lookup.result() for lookup in lookups)
+    if has_first and not has_repeated:  # Only a first revocation ends when its outcome expires.
+        with suppress(JobNotFound, JobOutOfReach):
+            # This call has no effect. It raises for an expired outcome, which `result` would look up in the history.
+            await hub.wake(first)
+            with suppress(JobFailed):
+                await hub.result(first)
+            return True
+    return has_repeated
