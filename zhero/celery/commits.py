@@ -1,5 +1,6 @@
 """Let a message follow the commit of Django's transaction, and refuse a wait for its result before that commit."""
 
+import sys
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
@@ -45,7 +46,7 @@ def defer(hub: Hub, app: Any, message: TaskMessage, call: tuple[Any, Any, Any], 
     Args:
         call: The message's positional arguments, keyword arguments and canvas.
     """
-    if message.properties.get("enqueue_on_commit") is False:
+    if message.properties.get("enqueue_on_commit") is False or "django.db" not in sys.modules:
         return False
     deferred, running = _Deferred(message, call, deliver), app.current_worker_task
     # `retry` and `replace` continue the running task. They raise after they have sent, which rolls the block back.

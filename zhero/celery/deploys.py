@@ -104,22 +104,29 @@ def _mismatch_of_items(mapping_task: Any, kwargs: Mapping[str, Any]) -> str:
 
 
 def _later_calls(name: str, args: Any, kwargs: Any, canvas: Any) -> Iterator[tuple[str, Sequence[Any], Any]]:
-    """Yield the task, the arguments and the keyword arguments of each later step of a message."""
+    """Yield the task, the arguments and the keyword arguments of the later steps of a message.
+
+    Each link of a chain has all later links, so steps that differ only in the values of their arguments count once.
+    """
+    shapes: set[tuple[object, ...]] = set()
     # Celery's own tasks take steps as arguments. Errbacks are left out, because Celery can call them directly.
     pending: list[Any] = [value for key, value in dict(canvas or {}).items() if key != "errbacks"]
     pending += [args, kwargs] if name.startswith("celery.") and name not in _MAPPING_TASKS else []
     while pending:
         value = pending.pop()
-        if isinstance(value, list | tuple):
-            pending += cast("Sequence[Any]", value)
-        elif isinstance(value, dict):
+        if isinstance(value, dict):
             step = cast("Mapping[str, Any]", value)
             if not isinstance(task := step.get("task"), str) or "options" not in step:
                 pending += step.values()
                 continue
-            result = [] if step.get("immutable") else [None]  # the result of the step before
-            yield task, [*result, *(step.get("args") or ())], step.get("kwargs") or {}
-            pending += [
-                dict(step["options"] or {}).get("link"),
-                step.get("kwargs") if step.get("subtask_type") and task not in _MAPPING_TASKS else None,
-            ]
+            given, named, is_mapping = step.get("args") or (), step.get("kwargs") or {}, task in _MAPPING_TASKS
+            count = len(given) + (not step.get("immutable"))  # with the result of the step before
+            if is_mapping or (task, count, *named) not in shapes:
+                shapes.add((task, count, *named))
+                yield task, [None] * count, named
+            if step["options"] and "link" in step["options"]:
+                pending.append(step["options"]["link"])
+            if step.get("subtask_type") and not is_mapping:
+                pending.append(named)
+        elif isinstance(value, list | tuple):
+            pending += cast("Sequence[Any]", value)
