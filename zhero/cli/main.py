@@ -14,6 +14,8 @@ Imports are lazy, so that each command loads only its own modules. It does so be
 """
 
 import argparse
+import atexit
+import gc
 import io
 import os
 import sys
@@ -101,6 +103,8 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
         return check_replay(args)
     if args.command in ("export", "import") or getattr(args, "data_dir", None) or getattr(args, "salvage", False):
         return run_export_command(args)
+    # Collecting the modules at exit is slow, and these commands run no application code that needs its finalizers.
+    atexit.register(gc.freeze)
     return asyncio.run(_run_client_command(args))
 
 
