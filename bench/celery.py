@@ -9,6 +9,9 @@ Redis keeps the messages only in memory, and zhero also writes its journals.
 - `CPU`: the CPU time of all processes during `send and run`, and then of each kind of process. The sender may
   connect to either node, so compare only the sum of the two between runs.
 
+- `CPU, link of a chain`, `CPU, member of a chord`: the same CPU time for each task of a canvas of two sizes. Both
+  systems store the results in a second Redis server, which is counted too.
+
 These rows are the time for one job, so a ratio of 0.5 means twice the throughput. The rows with `threads` use Celery's
 thread pool and `worker_pool = "threads"`.
 
@@ -46,13 +49,15 @@ SLOTS = 2
 TIMEOUT_S = 120
 WEB_COUNT = 3
 SETTLE_S = 3
+CANVAS_SIZES = (50, 500)
+NODE = [sys.executable, "-m", "zhero", "run", "--celery", "jobs:app"]
 CPU_PARTS = ("sender", "node without workers, or Redis", "worker's main process", "children")
 
 APPLICATION = """
 import os, time
 from celery import Celery
 
-app = Celery("jobs", broker=os.environ["BENCH_BROKER"])
+app = Celery("jobs", broker=os.environ["BENCH_BROKER"], backend=os.environ["BENCH_BACKEND"] or None)
 app.conf.update(worker_pool=os.environ["BENCH_POOL"], worker_concurrency={slots})
 marks = os.open("marks", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -84,10 +89,12 @@ signal.pause()
 class System:
     """The running processes of one system, and an application in this process that sends to them."""
 
-    def __init__(self, folder: Path, broker: str, pids: list[int]) -> None:
+    def __init__(self, folder: Path, broker: str, backend: str, pids: list[int]) -> None:
         self._folder = folder
         self._pids = pids
-        self._app: Any = import_module("celery").Celery("jobs", broker=broker, set_as_current=False)
+        self._app: Any = import_module("celery").Celery(
+            "jobs", broker=broker, backend=backend or None, set_as_current=False
+        )
         self._sent = 0
 
     async def measure(self, count: int) -> Sequence[float]:
@@ -111,6 +118,31 @@ class System:
         started_at = time.perf_counter()
         self._wait()
         return [1e6 * value / count for value in (live_s, time.perf_counter() - started_at, sum(cpu_s), *cpu_s)]
+
+    async def measure_canvases(self, sizes: Sequence[int]) -> Sequence[float]:
+        """Return the CPU microseconds for each link of a chain of each size, and then for each member of a chord."""
+        return [
+            await asyncio.to_thread(self._measure_canvas, kind, size, max(sizes))
+            for kind in ("chain", "chord")
+            for size in sizes
+        ]
+
+    def _measure_canvas(self, kind: str, size: int, total: int) -> float:
+        celery, step = import_module("celery"), partial(self._app.signature, "jobs.empty", immutable=True)
+        before, own_s, first = Usage.of(process_tree(self._pids)), time.process_time(), self._sent
+        for _ in range(total // size):
+            steps = [step() for _ in range(size)]
+            (
+                celery.chain(steps, app=self._app) if kind == "chain" else celery.chord(steps, step(), app=self._app)
+            ).delay()
+            self._sent += size + (kind == "chord")
+        own_s = time.process_time() - own_s
+        self._wait()
+        used_s = Usage.of(process_tree(self._pids)).since(before).cpu_s
+        # A result that is still subscribed would try to reach Redis when it is collected, after Redis has stopped.
+        self._app.backend.result_consumer.stop()
+        self._app.backend.result_consumer.subscribed_to.clear()
+        return 1e6 * (own_s + sum(used_s.values())) / (self._sent - first)
 
     def memory_mib(self, commands: slice) -> float:
         return proportional_bytes(process_tree(self._pids[commands])) / 2**20
@@ -157,11 +189,17 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
 
 
 @contextmanager
-def running(folder: Path, broker: str, pool: str, *commands: list[str]) -> Generator[System]:
+def running(folder: Path, broker: str, pool: str, *commands: list[str], backend: str = "") -> Generator[System]:
     """Run the commands in a new folder that has the application."""
     folder.mkdir()
     (folder / "jobs.py").write_text(APPLICATION.format(slots=SLOTS))
-    variables = {**os.environ, "BENCH_BROKER": broker, "BENCH_POOL": pool, "C_FORCE_ROOT": "1"}
+    variables = {
+        **os.environ,
+        "BENCH_BROKER": broker,
+        "BENCH_BACKEND": backend,
+        "BENCH_POOL": pool,
+        "C_FORCE_ROOT": "1",
+    }
     pids: list[int] = []
     with (folder / "log").open("w") as log, ExitStack() as stack:
         for command in commands:
@@ -169,7 +207,7 @@ def running(folder: Path, broker: str, pool: str, *commands: list[str]) -> Gener
             stack.callback(process.wait)
             stack.callback(os.killpg, process.pid, signal.SIGKILL)
             pids.append(process.pid)
-        yield System(folder, broker, pids)
+        yield System(folder, broker, backend, pids)
 
 
 def celery_commands(pool: str) -> tuple[str, list[str], list[str]]:
@@ -201,11 +239,10 @@ def measure_memory(folder: Path) -> list[Measure]:
 
 async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> None:
     url, redis, worker = celery_commands(pool)
-    node = [sys.executable, "-m", "zhero", "run", "--celery", "jobs:app"]
     os.environ.update(ZHERO_CLUSTER=f"bench-{pool}", ZHERO_RUNTIME_DIR=str(folder))
     with (
         running(folder / f"celery-{pool}", url, pool, redis, worker) as on_redis,
-        running(folder / f"zhero-{pool}", "zhero://", pool, [*node, "--workers", "0"], node) as on_zhero,
+        running(folder / f"zhero-{pool}", "zhero://", pool, [*NODE, "--workers", "0"], NODE) as on_zhero,
     ):
         await asyncio.to_thread(on_redis.wait_for_workers, 1)
         await asyncio.to_thread(on_zhero.wait_for_workers, 2)
@@ -216,12 +253,33 @@ async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> N
         report.measures += rows if pool == "prefork" else rows[:3]
 
 
+async def measure_canvases(plan: Plan, folder: Path, report: Report) -> None:
+    url, redis, worker = celery_commands("prefork")
+    (first_url, first_store, _), (second_url, second_store, _) = celery_commands(""), celery_commands("")
+    nodes = [*NODE, "--workers", "0"], NODE
+    os.environ.update(ZHERO_CLUSTER="bench-canvas", ZHERO_RUNTIME_DIR=str(folder))
+    with (
+        running(folder / "celery-canvas", url, "prefork", first_store, redis, worker, backend=first_url) as on_redis,
+        running(folder / "zhero-canvas", "zhero://", "prefork", second_store, *nodes, backend=second_url) as on_zhero,
+    ):
+        await asyncio.to_thread(on_redis.wait_for_workers, 1)
+        await asyncio.to_thread(on_zhero.wait_for_workers, 2)
+        sizes = [min(size, plan.jobs) for size in CANVAS_SIZES]
+        kinds = ("link of a chain", "member of a chord")
+        rows = [column(f"CPU, {kind} of {size}", "Celery on Redis", "µs") for kind in kinds for size in sizes]
+        await run_rounds(
+            plan, rows, partial(on_zhero.measure_canvases, sizes), partial(on_redis.measure_canvases, sizes)
+        )
+        report.measures += rows
+
+
 async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
     if shutil.which("redis-server") is None:
         raise BenchmarkError("the baseline needs redis-server")
     os.environ["ZHERO_DATA_DIR"] = "auto"  # The nodes have journals, as by default, in their temporary folders.
     for pool in ("prefork", "threads"):
         await measure_pool(plan, folder, pool, report)
+    await measure_canvases(plan, folder, report)
     report.measures += await asyncio.to_thread(measure_memory, folder)
 
 
