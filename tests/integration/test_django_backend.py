@@ -96,7 +96,7 @@ def test_call_with_ambiguous_argument_names_is_enqueued_in_the_wrapped_form(proj
     program = """
 from unittest import mock
 from zhero.django import backend
-backend.submit = submit = mock.AsyncMock(wraps=backend.submit)
+backend.submit_once = submit = mock.Mock(wraps=backend.submit_once)
 def is_routed_by_signature():
     template = submit.call_args.args[1].template
     return bool(template.function or template.code)
