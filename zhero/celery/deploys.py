@@ -119,7 +119,8 @@ def _later_calls(name: str, args: Any, kwargs: Any, canvas: Any) -> Iterator[tup
             if not isinstance(task := step.get("task"), str) or "options" not in step:
                 pending += step.values()
                 continue
-            given, named, is_mapping = step.get("args") or (), step.get("kwargs") or {}, task in _MAPPING_TASKS
+            given, is_mapping = step.get("args") or (), task in _MAPPING_TASKS
+            named: Mapping[str, Any] = step.get("kwargs") or {}
             count = len(given) + (not step.get("immutable"))  # with the result of the step before
             if is_mapping or (task, count, *named) not in shapes:
                 shapes.add((task, count, *named))
