@@ -22,8 +22,8 @@ random resource unicodedata urllib.parse uuid
 """The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
-_deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node
-producer queries runtime settings steps streams system tasks units views
+_deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub
+integrations node producer queries runtime settings steps streams system tasks units views
 """
 
 PROGRAM = """
