@@ -148,7 +148,7 @@ def test_each_revocation_applies_for_three_hours(monkeypatch, revoked_at_hours):
         nonlocal hour
         node.advance_sync(timedelta(hours=later - hour))
         hour = later
-        return revocation.is_revoked(node, "key")
+        return revocation.is_revoked(node, ["key"])
 
     try:
         for at in revoked_at_hours:
@@ -164,9 +164,9 @@ def test_revocation_lasts_if_it_is_checked_while_its_job_waits():
     node.start()
     try:
         node.enqueue_sync(revocation.revoked, id="revoked key", run_in="1m")
-        assert revocation.is_revoked(node, "key")
+        assert revocation.is_revoked(node, ["key"])
         node.advance_sync(timedelta(hours=2.9))
-        assert [revocation.is_revoked(node, key) for key in ("key", "other")] == [True, False]
+        assert [revocation.is_revoked(node, [key]) for key in ("key", "other")] == [True, False]
     finally:
         node.stop(0)
 

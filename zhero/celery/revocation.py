@@ -5,10 +5,10 @@ outcome of a job whose custom id is derived from the key, as in zhero 0.3.0. Tha
 outcome (`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
 """
 
-import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from ..errors import JobFailed, JobNotFound, JobOutOfReach
@@ -43,8 +43,13 @@ def record(hub: Hub, key: str) -> None:
         _use_id(hub, _id_in_hour(key, hour))
 
 
-def is_revoked(hub: Hub, key: str) -> bool:
-    return wait_in_slot(hub, _has_record(hub, key), needs_loop=True)
+def is_revoked(hub: Hub, keys: Iterable[str]) -> bool:
+    """Return whether a task's id or one of its stamps is revoked."""
+    ids = [(f"revoked {key}", _id_in_hour(key, int(time.time()) // _HOUR_S)) for key in keys]
+    # Every task asks this, and the lookup of an unused id takes two rounds to all members.
+    if wait_in_slot(hub, hub._are_ids_unused(revoked.name, chain(*ids))):  # pyright: ignore[reportPrivateUsage]
+        return False
+    return any(wait_in_slot(hub, _has_record(hub, first, repeated), needs_loop=True) for first, repeated in ids)
 
 
 def _use_id(hub: Hub, job_id: str) -> bool:
@@ -67,12 +72,8 @@ def _id_in_hour(key: str, hour: int) -> str:
     return f"revoked-{hour} {key}"
 
 
-async def _has_record(hub: Hub, key: str) -> bool:
-    first, repeated = f"revoked {key}", _id_in_hour(key, int(time.time()) // _HOUR_S)
-    # Every task asks this. The lookup of an unused id takes two rounds to all members, which these two share.
-    lookups = [asyncio.create_task(_is_used(hub, job_id)) for job_id in (first, repeated)]
-    await asyncio.gather(*lookups, return_exceptions=True)  # After an error, the other must not outlive the loop.
-    has_first, has_repeated = (lookup.result() for lookup in lookups)
+async def _has_record(hub: Hub, first: str, repeated: str) -> bool:
+    has_first, has_repeated = await _is_used(hub, first), await _is_used(hub, repeated)
     if has_first and not has_repeated:  # Only a first revocation ends when its outcome expires.
         with suppress(JobNotFound, JobOutOfReach):
             # This call has no effect. It raises for an expired outcome, which `result` would look up in the history.

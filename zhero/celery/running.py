@@ -117,7 +117,7 @@ class Run:
     def _is_revoked(self, request: Any) -> bool:
         keys = {request.id, *revocation.stamp_keys(request.stamps)}
         try:
-            return any(revocation.is_revoked(self._hub, key) for key in keys)
+            return revocation.is_revoked(self._hub, keys)
         except ClusterError as error:
             raise Snooze(f"cannot check whether the task is revoked: {error}", run_in=1) from None
 

@@ -86,6 +86,7 @@ TYPE_IDS: dict[type, int] = {
     requests.TendChildren: 121,
     erasures.EraseJobs: 130,
     requests.RescheduleJob: 133,
+    requests.AreIdsUnused: 134,
     exports.BeginExport: 50,
     exports.CheckExport: 51,
     exports.ReadExport: 52,

@@ -49,6 +49,7 @@ from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
     Answer,
+    AreIdsUnused,
     AwaitResult,
     Call,
     CancelJob,
@@ -109,6 +110,7 @@ _NEW_CALLS: dict[type, Feature] = {
     SendMail: Feature.MAILBOXES,
     EraseJobs: Feature.ERASURES,
     RescheduleJob: Feature.RESCHEDULING,
+    AreIdsUnused: Feature.UNUSED_IDS,
 }
 """The calls that a node of the previous release cannot decode."""
 _IDEMPOTENT = (
@@ -117,6 +119,7 @@ _IDEMPOTENT = (
     GetStatus,
     CountJobs,
     FindJob,
+    AreIdsUnused,
     ListJobs,
     PauseJobs,
     AskHistory,

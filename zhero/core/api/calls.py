@@ -16,12 +16,15 @@ from ..effect_buffer import EffectBuffer
 from ..membership.founding import Founding
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
+from ..rules.releases import Feature
 from ..schema.effects import Caller, PeerCaller
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.overrides import ListOverrides, SetLimit
 from ..schema.requests import (
+    ActionResult,
+    AreIdsUnused,
     AwaitResult,
     Call,
     CancelJob,
@@ -53,7 +56,7 @@ from .local_calls import LocalCalls, is_for_owner
 from .replies import Replies
 from .routing import Routing
 
-_FAST_PATH_CALLS = (*STORING_CALLS, AwaitResult, SaveCheckpoint, SendMail, ReadMail)
+_FAST_PATH_CALLS = (*STORING_CALLS, AwaitResult, SaveCheckpoint, SendMail, ReadMail, AreIdsUnused)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
@@ -101,6 +104,7 @@ class Calls:
             AwaitResult: handlers.jobs.route_await,
             SaveCheckpoint: handlers.jobs.route,
             **dict.fromkeys((SendMail, ReadMail, TendChildren), self._route_mail),
+            AreIdsUnused: self._route_id_check,
             StopTask: self._route_to_owner,
             StartTask: self._route_to_owner,
             PauseJobs: handlers.cluster.pause,
@@ -144,6 +148,12 @@ class Calls:
 
     def _route_to_owner(self, caller: Caller, call: Call, now_ms: int) -> None:
         self._routing.route(caller, call, now_ms, to_owner=True)
+
+    def _route_id_check(self, caller: Caller, call: AreIdsUnused, now_ms: int) -> None:
+        if self._member_list.lacking(Feature.UNUSED_IDS):  # That member could not decode the call.
+            self._replies.send(caller, ActionResult(False))
+        else:
+            self._route_to_owner(caller, call, now_ms)
 
     def _route_mail(self, caller: Caller, call: SendMail | ReadMail | TendChildren, now_ms: int) -> None:
         refused = self._handlers.mail.refusal_before_upgrade()  # That member could not decode the call.

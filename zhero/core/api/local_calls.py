@@ -16,6 +16,7 @@ from ..schema.effects import Caller, PeerCaller
 from ..schema.ids import JobId, keyed_id
 from ..schema.requests import (
     ActionResult,
+    AreIdsUnused,
     AwaitResult,
     Call,
     CancelJob,
@@ -42,7 +43,7 @@ from .replies import Replies
 from .reported_shards import ReportedShards
 from .transfers import Transfers
 
-_OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, TendChildren, *RESTORE_CALLS)
+_OWNER_CALLS = (*STORING_CALLS, StopTask, StartTask, PauseJobs, TendChildren, AreIdsUnused, *RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob, RescheduleJob, SendMail)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 
@@ -100,6 +101,7 @@ class LocalCalls:
             SendMail: self._send_mail,
             ReadMail: handlers.mail.read,
             TendChildren: handlers.children.tend,
+            AreIdsUnused: self._check_ids,
             StopTask: handlers.schedules.stop_task,
             StartTask: handlers.schedules.start_task,
             PauseJobs: handlers.cluster.resume_limits,
@@ -135,6 +137,18 @@ class LocalCalls:
         if call.start is not None:  # The messages that an ended job has left come before this one.
             self._advance_courier(now_ms)
         self._handlers.mail.send(caller, call, now_ms)
+
+    def _check_ids(self, caller: Caller, call: AreIdsUnused, now_ms: int) -> None:
+        log = self._shards.delayed
+        is_certain = log is not None and log.role is Role.SERVING and not (log.is_gated or self._may_lack_jobs())
+        is_unused = is_certain and all(log.shard.knows_none(call.jobs) for log in self._shards)
+        self._replies.send(caller, ActionResult(is_unused))
+
+    def _may_lack_jobs(self) -> bool:
+        """Return whether the owner's shard may still get jobs with custom ids from a journal, a merge or an import."""
+        log = self._shards.delayed
+        is_unconfirmed = self._readiness.why_not_confirm is not None or (log is not None and bool(log.arriving))
+        return Blocker.HOST_JOURNALS in self._readiness or is_unconfirmed or not self._handlers.children.has_all_jobs()
 
     def _try_as_primary(self, caller: Caller, call: Call, now_ms: int) -> bool:
         if type(call) is AwaitResult and call.sent_to is not None:
@@ -190,8 +204,7 @@ class LocalCalls:
         log = self._shards.delayed
         is_incomplete = Blocker.HOST_JOURNALS in self._readiness
         if isinstance(call, SendMail | TendChildren):
-            is_unconfirmed = self._readiness.why_not_confirm is not None or (log is not None and bool(log.arriving))
-            return is_incomplete or is_unconfirmed or not self._handlers.children.has_all_jobs()
+            return self._may_lack_jobs()
         if not (is_incomplete or Blocker.STALL in self._readiness or (log is not None and log.is_gated)):
             return False
         if not isinstance(call, Enqueue):

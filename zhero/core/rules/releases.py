@@ -38,6 +38,7 @@ class Feature(Enum):
     RESCHEDULING = "a change of a job's time or priority"
     STEP_RECORDS = "version 2 of the step record"
     TAGS = "a tag, or a filter by tags or by exact arguments"
+    UNUSED_IDS = "the owner's check of unused ids"
     WATCHES = "a wait for the next change of a job"
     WITNESSES = "a backup that stores the records of an intake"
 
