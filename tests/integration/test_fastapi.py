@@ -150,7 +150,7 @@ def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> N
     with pytest.raises(urllib.error.HTTPError, match="404") as refused:
         ask(f"jobs/{job['id']}")
     refused.value.close()
-    assert ask(f"jobs/{job['id']}?key=1")["state"] in ("ready", "lent", "running")
+    assert ask(f"jobs/{job['id']}?key=1")["state"] in ("waiting", "running")
     events = [
         json.loads(line.removeprefix("data: "))
         for line in ask(f"jobs/{job['id']}/events?key=1").splitlines()

@@ -111,7 +111,7 @@ def test_routes_report_progress_and_cancellation(tmp_path: Path) -> None:
 )
 def test_open_requests_do_not_keep_the_server_from_stopping(tmp_path: Path, name: str, stop: int) -> None:
     with job_on_server(tmp_path, name, 3600) as (server, url), urlopen(f"{url}/events", timeout=PATIENCE_S) as stream:
-        assert b'"delayed"' in next(line for line in stream if line.startswith(b"data: "))
+        assert b'"scheduled"' in next(line for line in stream if line.startswith(b"data: "))
         with ThreadPoolExecutor(1) as thread:
             waiting = thread.submit(read, f"{url}/result?timeout=600")
             until_sync((tmp_path / "waiting").exists)

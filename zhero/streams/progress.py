@@ -68,10 +68,10 @@ def members_of(result: object) -> Outcomes[object] | None:
 
 
 def _state_of(job_id: str, job: JobView) -> State:
-    state: State = {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
+    state: State = {"id": job_id, "state": job.stage, "attempt": job.attempt}
     if job.is_suspended and job.reason is not None:  # The text of the reason can contain a message's key.
         until = job.reason.until and job.reason.until.isoformat()
-        state |= {"state": "suspended", "reason": job.reason.kind, "until": until}
+        state |= {"reason": job.reason.kind, "until": until}
     return state if job.progress is None else {**state, "progress": asdict(job.progress)}
 
 
