@@ -140,5 +140,5 @@ async def test_command_line_follows_the_output_and_fails_with_the_job():
         assert (text.returncode, output.decode()) == (0, expected)
         assert b"withdrawn" in notices
         output, notices = await lines.communicate()
-        assert (lines.returncode, json.loads(output.splitlines()[-1])["reset"]) == (1, True)
+        assert (lines.returncode, json.loads(output.splitlines()[-1])["value"]) == (1, {"attempt": 2})
         assert b"no luck" in notices
