@@ -13,6 +13,7 @@ from pydantic import SecretStr
 
 import zhero
 from zhero.testing import TestNode
+from zhero.views.outboxes import TASK_PREFIX
 from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
 from zhero.web.site import Dashboard
@@ -336,3 +337,87 @@ async def test_received_value_is_shown_unless_it_is_secret(name: str, kind: type
         await message.send(job.id, kind("hunter2"))
         await job.result(10)
         assert [step["value"] for step in (await get(node, "job", id=job.id))["job"]["steps"]] == [shown]
+
+
+@pytest.mark.parametrize("ending", ["raise", "return"])
+async def test_cleanup_that_ends_normally_is_not_counted_as_a_job(ending: str) -> None:
+    @zhero.step
+    async def release() -> None:
+        cleanups.append(ending)
+
+    @zhero.task
+    async def order() -> None:
+        try:
+            await zhero.sleep(3_600)
+        except asyncio.CancelledError:
+            await release()
+            if ending == "raise":
+                raise
+
+    cleanups: list[str] = []
+    async with TestNode([order]) as node:
+        jobs = await node.enqueue_many(order, [{}] * 3)
+        await node.advance(1)
+        for job in jobs:
+            await job.cancel()
+        await node.advance(1)
+        assert cleanups == [ending] * 3
+        counts = (await get(node, "history-counts"))["outcomes"]
+        assert counts == {"all": 3, "succeeded": 0, "failed": 0, "cancelled": 3, "expired": 0}
+        totals = (await node.stats()).totals
+        assert (totals["enqueued"], totals["cancelled"], totals["succeeded"]) == (3, 3, 0)
+        assert not await node.failure_groups(attempts=True)
+
+
+async def test_failed_cleanup_and_its_retry_name_the_cancelled_job_in_the_history() -> None:
+    @zhero.step
+    async def refund() -> None:
+        if errors:
+            raise errors.pop()
+
+    @zhero.task(retries=0)
+    async def order() -> None:
+        try:
+            await zhero.sleep(3_600)
+        finally:
+            await refund()
+
+    errors = [OSError("no refund")]
+    async with TestNode([order]) as node:
+        job = await order.enqueue()
+        await node.advance(1)
+        await job.cancel()
+        await node.advance(1)
+        (cleanup_id,) = await node.failed_jobs()
+        await node.retry(cleanup_id)
+        await node.advance(1)
+        rows = [(row["stage"], row["cleanup_of"]) for row in (await get(node, "history"))["jobs"]]
+        assert rows == [("skipped", job.id), ("failed", job.id), ("cancelled", None)]
+        assert (await node.stats()).totals["dead"] == 1
+
+
+async def test_overview_totals_leave_out_the_outbox_relay_like_the_chart() -> None:
+    @zhero.task(name=f"{TASK_PREFIX}default")
+    async def relay() -> None: ...
+
+    async with zhero.Node([double, relay], cluster="relay") as node:
+        for job in (await double.enqueue(1), await relay.enqueue()):
+            await job.result(10)
+        assert (await node.stats()).totals["succeeded"] == 2
+        assert (await get(node, "overview"))["totals"]["succeeded"] == 1
+        assert (await get(node, "timeline"))["summary"]["succeeded"] == 1
+
+
+async def test_attempt_that_raises_continue_is_labelled_continued() -> None:
+    @zhero.task
+    async def poll(page: int = 1) -> None:
+        if page == 1:
+            await zhero.sleep(60)
+            raise zhero.Continue(page=2)
+
+    async with TestNode([poll]) as node:
+        job = await poll.enqueue()
+        await node.advance(120)
+        attempts = (await get(node, "job", id=job.id))["job"]["attempts"]
+        assert [attempt["status"] for attempt in attempts] == ["suspended", "continued", "succeeded"]
+        assert not await node.failure_groups(attempts=True)

@@ -358,3 +358,16 @@ def test_task_run_by_a_test_shares_the_database_transaction_of_that_test(project
     env = {**os.environ, "DJANGO_SETTINGS_MODULE": "settings"}
     done = subprocess.run(command, cwd=project, env=env, capture_output=True, text=True, timeout=120)
     assert "4 passed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.release
+def test_dashboard_shows_the_return_value_of_a_django_task(project) -> None:
+    program = """
+import asyncio
+from django.tasks import task_backends
+from zhero.web import screens
+job, hub = ended(tasks.add.enqueue(2, 3)), task_backends["default"]._process.hub()
+print(asyncio.run(screens.job(hub, {"id": job.id}))["job"]["result"])
+print(asyncio.run(screens.history(hub, {}))["jobs"][0]["result"])
+"""
+    assert run(project, program).split() == ["5", "5"]

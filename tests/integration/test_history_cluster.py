@@ -228,3 +228,20 @@ async def test_job_is_found_by_an_error_in_the_file_of_another_node() -> None:
         await first.result(job.id, TIMEOUT_S)
         assert [(view.id, view.node) for view in await first.history(text="no route")] == [(job.id, "b")]
         assert not await first.history(text="no such error")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("command", [["history"], ["search", "resize"]])
+async def test_command_names_the_missing_history_of_a_dead_member(command: list[str]) -> None:
+    async def notices() -> str:
+        arguments = [sys.executable, "-m", "zhero", *command, "--cluster", "history"]
+        return (await asyncio.to_thread(subprocess.run, arguments, capture_output=True, text=True, check=True)).stderr
+
+    async with make_node("a", data_dir="a") as node, other_process("own") as process:
+        await wait_for_members(node, 2)
+        assert "is missing" not in await notices()
+        process.kill()
+        async with asyncio.timeout(TIMEOUT_S):
+            while not (await node.status()).deaths:
+                await asyncio.sleep(0.05)
+        assert "the history of other is missing" in await notices()

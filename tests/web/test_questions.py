@@ -243,7 +243,7 @@ async def find_the_slower_task(tab: Window) -> None:
     run_time = page.locator(".chart", has_text="Run time")
     await expect(run_time.locator(".value-axis text").last).to_have_text(re.compile(r"[\d.]+s"))
     await expect(run_time.locator(".time-axis text").first).to_be_visible()
-    await expect(run_time.locator(".deploy").last).to_contain_text("Deploy at")
+    await expect(run_time.locator(".deploy").last).to_contain_text("Nodes started at")
     await run_time.locator(".plot").press("End")
     await expect(run_time.locator(".legend")).to_contain_text("GMT+9")
     await tab.check("task")

@@ -16,6 +16,7 @@ from ..queries.retries import why_not_retried
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks
+from ..views.job_notes import return_value
 from ..views.outcomes import Outcomes
 from .durable_steps import send
 from .durations import durations
@@ -23,7 +24,6 @@ from .erase import erase
 from .filters import filter_of
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
-from .job_text import return_value
 from .limits import limits
 from .output import (
     COUNTERS_NOTE,

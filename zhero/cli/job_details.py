@@ -25,12 +25,13 @@ from ..views.job_notes import (
     describe_removal,
     describe_stopping,
     represents_others,
+    return_value,
 )
 from ..views.local_times import format_time
 from ..views.models import AttemptView, JobView, JobViews
 from .durable_steps import show_durable_steps
 from .job_output import follow_output
-from .job_text import format_progress, format_reason, format_tags, format_value, return_value, shorten
+from .job_text import format_progress, format_reason, format_tags, format_value, shorten
 from .output import (
     Untruncated,
     pluralize,
@@ -190,9 +191,11 @@ def _show_members(jobs: JobViews) -> None:
 
 
 def _show_attempts(attempts: Sequence[AttemptView]) -> None:
-    suspended = [attempt.number for attempt in attempts if attempt.status == "suspended"]
-    if hidden := set(suspended[:-SUSPENSIONS_SHOWN_COUNT]):
-        print(f"\n({pluralize(len(hidden), 'earlier suspended attempt')}; --json shows them)")
+    hidden = set[int]()
+    for status in ("suspended", "continued"):
+        if earlier := [attempt.number for attempt in attempts if attempt.status == status][:-SUSPENSIONS_SHOWN_COUNT]:
+            print(f"\n({pluralize(len(earlier), f'earlier {status} attempt')}; --json shows them)")
+            hidden.update(earlier)
     for attempt in attempts:
         if attempt.number not in hidden:
             _show_attempt(attempt)

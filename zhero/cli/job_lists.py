@@ -13,14 +13,15 @@ from ..errors import ConfigError
 from ..history.arguments import parse_period
 from ..queries.failures import FailureGroups, group_failures
 from ..queries.filters import warn_if_unknown
+from ..queries.jobs import missing_histories
 from ..tasks.selections import group_failed_attempts
 from ..views.internal_tasks import task_label
-from ..views.job_notes import represents_others
+from ..views.job_notes import represents_others, return_value
 from ..views.local_times import format_time
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .filters import filter_of
-from .job_text import format_params, format_progress, format_reason, format_tags, return_value, unescape_repr
+from .job_text import format_params, format_progress, format_reason, format_tags, unescape_repr
 from .output import Untruncated, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
@@ -55,6 +56,7 @@ async def failed(client: Client, args: argparse.Namespace) -> bool:
         if args.name and not groups:
             await warn_if_unknown(channel_of(client), args.name)
         _show_groups(groups, args)
+        await _note_missing_histories(client)
     elif args.error is not None or args.since is not None or args.until is not None:
         # The members select neither by group nor by time, so a page of a given size might contain none of the jobs.
         found = await client.failed_jobs(**given.keywords, text=args.text, error=args.error)
@@ -171,6 +173,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
         print_notice(f"the history is incomplete: {page.dropped} records of this period were dropped")
     if not page.on_disk:
         print_notice("no node keeps a history file, so finished jobs are known only for their result_ttl")
+    await _note_missing_histories(client)
     _note_older_jobs(page.more, page.kept_since)
     warn_unresponsive(page.silent)
     return True
@@ -183,6 +186,7 @@ async def search(client: Client, args: argparse.Namespace) -> bool:
         return job.stage, job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)
 
     _show_list(page.values(), args, ("STATE", "ENQUEUED", "FINISHED", "PARAMS", "DETAILS"), cells)
+    await _note_missing_histories(client)
     _note_older_jobs(page.more, page.kept_since)
     warn_unresponsive(page.silent)
     return True
@@ -202,6 +206,11 @@ def _details(job: JobView) -> str | None:
     if job.stage == "succeeded":
         return unescape_repr(safe_repr(return_value(job.result))) if job.has_result else None
     return job.error or format_reason(job.reason)
+
+
+async def _note_missing_histories(client: Client) -> None:
+    if names := ", ".join(await missing_histories(channel_of(client))):
+        print_notice(f"the history of {names} is missing: jobs that were recorded there before the death may be absent")
 
 
 def _note_older_jobs(cursor: str | None, kept_since: datetime | None) -> None:

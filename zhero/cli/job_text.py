@@ -2,7 +2,6 @@
 
 import re
 import shlex
-from typing import cast
 
 from ..core.schema.stored_as_jobs import SCHEDULE_TASK
 from ..diagnostics.logger import printable
@@ -83,16 +82,3 @@ def format_reason(reason: WaitReason | None) -> str | None:
 def format_last_run(job: JobView | None) -> str | None:
     """Format the outcome and the end time of a schedule's last run."""
     return None if job is None or job.ended_at is None else f"{job.stage} at {format_time(job.ended_at)}"
-
-
-def return_value(result: object) -> object:
-    """Return the value that a task's function returned, given the result of its job.
-
-    For a Django task, the job's result is a dict, and the value is one of its items. For any other task, the result is
-    the value itself.
-    """
-    match result:
-        case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
-            return cast("dict[str, object]", result).get("value")
-        case _:
-            return result

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from ..core.ports.history import HistoryPort
 from ..core.rules.search import is_suspension
+from ..core.schema.cleanups import is_routine_cleanup
 from ..core.schema.ids import JobId, is_child_key
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.stored_output import without_output
@@ -71,6 +72,8 @@ class Recorder:
         if buffer is None:
             return
         histogram[bisect_left(_RUN_BOUNDS_S, duration_s)] += 1
+        if header.carried and is_routine_cleanup(header, run.attempt, outcome):
+            return
         size_bytes, is_success = len(run.params) + len(outcome.result), outcome.status is _SUCCEEDED
         if is_success:
             size_bytes += len(run.checkpoint)
@@ -116,7 +119,7 @@ class Recorder:
     ) -> None:
         header, outcome = record.header, without_output(outcome)
         buffer = self._buffer_of(header.task)
-        if buffer is None:
+        if buffer is None or is_routine_cleanup(header, record.attempt, outcome):
             return
         # The time identifies the row, so jobs that end together get different times.
         now_us = int(self._clock.time_of_day_s() * 1e6)

@@ -22,7 +22,9 @@ LAST_POSITION = (1 << 63) - 1
 REPLY_MAX_BYTES = 256 * 1024
 """The size at which a store ends a reply or a handover batch. The remaining rows follow in further requests."""
 SUSPENSION_MARK = b"\0"
-"""The `Row.fields` of a suspended attempt, by which SQL tells it from a failed one. Other attempts have no fields."""
+"""The `Row.fields` of a suspended or continued attempt, by which SQL tells it from a failed one, which has none."""
+CLEANUP_OF_LABEL = "zhero-cleanup-of"
+"""The name of the item of `Details.labels` with the id of the cancelled job whose cleanup a job has run."""
 
 
 def position_at(at_us: int) -> int:
@@ -107,7 +109,7 @@ class Details:
         is_result_omitted: Whether the job has a result other than None, which is not stored.
         saved_at_ms: For an interrupted attempt, the end of the job's last durable step, or 1 if its checkpoint has no
             time, or 0 if it has no checkpoint.
-        labels: The headers with the job's tags; see `labels_of`.
+        labels: The headers with the job's tags (see `labels_of`), and `CLEANUP_OF_LABEL`.
         wall_offset_ms: Wall clock minus engine clock, which converts `enqueued_at_ms` for an erasure.
     """
 

@@ -17,8 +17,10 @@ from ..codec.values import decode, decode_dict, encode
 from ..core.lazy_dataclass import dataclass
 from ..core.rules.erasures import labels_at_end
 from ..core.rules.search import is_suspension
+from ..core.schema.cleanups import cancelled_job_of
+from ..core.schema.continuations import fresh_start_in
 from ..core.schema.ids import JobId
-from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
+from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, context_headers
 from ..core.schema.records import Interruption, JobRecord
 from ..core.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
@@ -34,7 +36,16 @@ from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from ..views.step_secrets import redactor_of_steps
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, is_large_placeholder, large_placeholder, outline_arguments
-from .records import POSITION_SHIFT, SUSPENSION_MARK, Details, Row, SavedStep, pack_details, position_at
+from .records import (
+    CLEANUP_OF_LABEL,
+    POSITION_SHIFT,
+    SUSPENSION_MARK,
+    Details,
+    Row,
+    SavedStep,
+    pack_details,
+    position_at,
+)
 from .terms import argument_hashes, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
@@ -96,7 +107,7 @@ def row_of(entry: Attempt | Ending, node: str, wall_offset_ms: int = 0) -> Row:
         else "",
         facts.at_us // 1000 + header.result_ttl_ms,
         words_of((header.task, key, error) if is_ending else (error,), values),
-        SUSPENSION_MARK if facts.attempt_status == "suspended" else fields,
+        SUSPENSION_MARK if facts.attempt_status in ("suspended", "continued") else fields,
         b"".join([child.to_bytes(16) for child in facts.children]),
         pack_details(details),
     )
@@ -119,6 +130,8 @@ def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
     run, report, sensitive, ended_s, duration_s, lines, children, is_periodic = attempt
     outcome, status = report.outcome, status_of(report.outcome)
     if is_suspension(outcome.failure):
+        if fresh_start_in(outcome.result) is not None:
+            status = "continued"
         outcome = Outcome(outcome.status)  # Every release would show and search its text as an error.
     elif report.disposition is Disposition.SNOOZE:
         status = {Status.CANCELLED: "interrupted", Status.SKIPPED: "not_started"}.get(outcome.status, "snoozed")
@@ -159,9 +172,14 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes, wall_offset_ms: int
         "" if facts.interruption is None else facts.interruption.value,
         facts.is_ending and not result and facts.outcome.result not in (b"", ENCODED_NONE),
         0 if facts.interruption is None else _saved_at_ms(source.checkpoint),
-        labels_at_end(header) if header.carried else (),
+        _labels_of(header, shown) if header.carried else (),
         wall_offset_ms,
     )
+
+
+def _labels_of(header: Header, shown: _Shown) -> CarriedHeaders:
+    labels, cancelled = labels_at_end(header), cancelled_job_of(header.carried)
+    return labels if cancelled is None else (*labels, (CLEANUP_OF_LABEL, shown.text(cancelled.job_id)))
 
 
 def _saved_at_ms(checkpoint: bytes) -> int:

@@ -17,7 +17,7 @@ from ..errors import ParamsInvalid
 from ..views.durable_steps import DurableStepView, StepKind, StepOutcome
 from ..views.models import JobView, as_finished, to_datetime, to_json_value, to_step_view
 from . import counts
-from .records import POSITION_SHIFT, Details, Period, Row, unpack_details
+from .records import CLEANUP_OF_LABEL, POSITION_SHIFT, Details, Period, Row, unpack_details
 
 DEPLOY_GAP_S = 120
 """The time without a node start after which the next start counts as a new deploy."""
@@ -193,6 +193,7 @@ def job_view(row: Row) -> JobView:
         and not (is_broadcast_child or row.task == WORKFLOW_TASK or (details.step is not None and details.step.each)),
         schedule=row.schedule or None,
         tags=dict(tags_of(details.labels)),
+        cleanup_of=dict(details.labels).get(CLEANUP_OF_LABEL),
     )
     return as_finished(view, row.status or details.attempt_status, details.failure)
 

@@ -332,11 +332,18 @@ async def find_finished(channel: Channel, job_id: str, not_found: Exception) -> 
 
 async def _name_missing_histories(channel: Channel, not_found: Exception) -> None:
     """Add the dead members that may have recorded a job to the error that reports the job as unknown."""
-    with suppress(NotReached):
+    if names := ", ".join(await missing_histories(channel)):
+        doubt = f"{names} died, and the history that is missing since may have this job"
+        not_found.args = (f"{doubt}. Otherwise, {not_found}",)
+
+
+async def missing_histories(channel: Channel) -> list[str]:
+    """Return the names of the dead members whose history no live member is known to have."""
+    try:
         deaths = (await channel.request(GetStatus(), ClusterStatus)).deaths
-        if names := ", ".join(dict.fromkeys(death.member.name for death in deaths if not death.is_directory_in_use)):
-            doubt = f"{names} died, and the history that is missing since may have this job"
-            not_found.args = (f"{doubt}. Otherwise, {not_found}",)
+    except NotReached:  # The caller only adds a note to an answer that it already has.
+        return []
+    return [*dict.fromkeys(death.member.name for death in deaths if not death.is_directory_in_use)]
 
 
 async def child_views(channel: Channel, steps: Iterable[DurableStepView]) -> dict[int, JobView]:

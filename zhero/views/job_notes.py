@@ -1,5 +1,7 @@
 """What the command line and the dashboard explain about one job, beyond its state."""
 
+from typing import cast
+
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
 from .durable_steps import DurableStepView
 from .models import JobView
@@ -30,6 +32,19 @@ def describe_stopping(job: JobView) -> str | None:
 def describe_cleanup(job: JobView) -> str | None:
     """Explain a cleanup job, which nobody has enqueued."""
     return None if job.cleanup_of is None else f"it runs the cleanup of the cancelled job {job.cleanup_of}"
+
+
+def return_value(result: object) -> object:
+    """Return the value that a task's function returned, given the result of its job.
+
+    For a Django task, the job's result is a dict, and the value is one of its items. For any other task, the result is
+    the value itself.
+    """
+    match result:
+        case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
+            return cast("dict[str, object]", result).get("value")
+        case _:
+            return result
 
 
 def describe_missing_result(job: JobView) -> str | None:

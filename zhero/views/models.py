@@ -71,9 +71,9 @@ class AttemptView:
         started_at: The start time, on the clock of that node.
         ended_at: The end time, on the clock of that node.
         duration_ms: The run time.
-        status: The outcome, such as "succeeded", "failed", "timed_out", "suspended" or "snoozed". It is "interrupted"
-            if the node stopped or died, "not_started" if a stopping node returned the job, and "unknown" if the history
-            has no record of the attempt.
+        status: The outcome, such as "succeeded", "failed", "timed_out", "suspended" or "snoozed". It is "continued"
+            after `Continue`, "interrupted" if the node stopped or died, "not_started" if a stopping node returned the
+            job, and "unknown" if the history has no record of the attempt.
         error: The error type and message, or None.
         traceback: The traceback of that error, or None.
         log: The last lines that the job logged during the attempt.
@@ -169,7 +169,7 @@ class JobView:
         children: The number of the job's children in each `stage`, such as `{"running": 2, "succeeded": 58}`. A child
             that no member reports is "unknown". Only `Job.view` and `Hub.job` count them, if `steps` has all calls
             of the job.
-        cleanup_of: For an unfinished or failed cleanup job, the id of the cancelled job whose cleanup it runs.
+        cleanup_of: For a cleanup job, the id of the cancelled job whose cleanup it runs.
         tags: The job's tags, including those that it has inherited.
     """
 

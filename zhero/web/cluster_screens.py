@@ -7,6 +7,7 @@ from typing import Any
 from ..admin.schedules import dynamic_state, periodic_states
 from ..channel import channel_of
 from ..client import Client
+from ..core.dispatch.waiters import COUNTERS
 from ..core.schema.requests import GetStats, Stats
 from ..cron.expressions import describe
 from ..hub import Hub
@@ -14,6 +15,7 @@ from ..node import Node
 from ..queries.problems import collect_problems
 from ..queries.stage_counts import BLOCKED, count_by_queue, count_by_stage
 from ..tasks.dynamic_schedules.plan import Plan, list_schedules
+from ..views.internal_tasks import has_history
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
@@ -21,9 +23,8 @@ from .truncation import ROW_MAX_LENGTH, truncate
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the data for the overview page: the cluster status and the job counters."""
-    status, stats, minutes = await asyncio.gather(
-        hub.status(), fetch_stats(hub, GetStats(task="")), fetch_minutes(hub, query)
-    )
+    status, stats, minutes = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats()), fetch_minutes(hub, query))
+    charted = [counters for task, counters in stats.tasks.items() if has_history(task)]
     return {
         "cluster": _cluster_name(hub),
         "problems": [problem.to_dict() for problem in await collect_problems(hub, status)],
@@ -42,7 +43,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "outboxes": [to_json_value(outbox) for outbox in status.outboxes],
         "members": _members(status),
         "deaths": to_json_value(status.deaths),
-        "totals": stats.totals,
+        "totals": {name: sum(counters.get(name, 0) for counters in charted) for name in COUNTERS},
         "minutes": minutes,
     }
 

@@ -31,6 +31,7 @@ from ..views.job_notes import (
     describe_missing_result,
     describe_removal,
     describe_stopping,
+    return_value,
 )
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, limit_overrides, task_screens
@@ -186,7 +187,7 @@ def _rows(views: Iterable[JobView]) -> list[dict[str, Any]]:
 
 
 def _row(view: JobView) -> dict[str, Any]:
-    fields = truncate(view, ROW_MAX_LENGTH)
+    fields = truncate(replace(view, result=return_value(view.result)), ROW_MAX_LENGTH)
     del fields["traceback"]
     return {**fields, "id": view.id, "reason": truncate(view.reason, DETAIL_MAX_LENGTH)}
 
@@ -199,7 +200,7 @@ async def job(hub: Hub, query: Query) -> dict[str, Any]:
         return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}, "missing_result": NOT_IN_HISTORY}
     # `truncate` would keep the oldest items, but the newest ones show what the job is doing.
     page = _steps_page(view.steps, query.get("before") or "")
-    shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page)
+    shown = replace(view, attempts=view.attempts[-ITEMS_MAX_COUNT:], steps=page, result=return_value(view.result))
     awaited = {(it.name, it.key): it.is_queued for it in view.steps if (it.kind, it.outcome) == ("message", "waiting")}
     children = await child_views(channel_of(hub), page)
     members = (

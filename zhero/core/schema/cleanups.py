@@ -7,7 +7,7 @@ raises the cancellation at the wait, so that the task's `finally` blocks can run
 from typing import NamedTuple
 
 from .payloads import CarriedHeaders
-from .values import Header
+from .values import Header, Outcome, Status
 
 CLEANUP_HEADER = "zhero-cleanup"
 
@@ -48,6 +48,15 @@ def cancelled_job_of(carried: CarriedHeaders) -> CancelledJob | None:
 
 def is_cleanup(header: Header) -> bool:
     return cancelled_job_of(header.carried) is not None
+
+
+def is_routine_cleanup(header: Header, attempt: int, outcome: Outcome) -> bool:
+    """Return whether a cleanup job has ended normally at its first attempt. Counters and history leave it out.
+
+    A later attempt follows a failure or an interruption, which would stay the last known state without its ending.
+    """
+    # A cleanup job succeeds if the task's code catches the cancellation.
+    return attempt <= 1 and outcome.status in (Status.SKIPPED, Status.SUCCEEDED) and is_cleanup(header)
 
 
 def inherits_turn(header: Header) -> bool:

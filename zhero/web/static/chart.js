@@ -1,4 +1,4 @@
-// Time series charts in SVG, with axes, deploy marks and a cursor for the pointer and the arrow keys.
+// Time series charts in SVG, with axes, marks for node starts, and a cursor for the pointer and the arrow keys.
 //
 // All coordinates are percentages of the plot area, so a chart fits any width without being measured.
 
@@ -78,7 +78,7 @@ export function sparkline(values) {
 }
 
 // Return a chart. Bars are stacked counts, and lines are durations in milliseconds.
-// - `axis` is {start, step_ms, deploys}: the start of the first bucket, the length of each, and the times of deploys.
+// - `axis` is {start, step_ms, deploys}: the start of the first bucket, the length of each, and the times at which nodes started.
 // - Each of `series` is {label, color, values, overall}. The legend shows `overall` unless the cursor is on a bucket.
 export function timeChart({ heading, kind, axis, series, format, now }) {
   const count = series[0].values.length;
@@ -129,8 +129,8 @@ export function timeChart({ heading, kind, axis, series, format, now }) {
     stretched({}, series.map(({ color, values }, level) => (kind === "bars"
       ? h("path", { class: `bar ${color}`, d: barsPath(values, sumsBelow(level), max) })
       : line(values, max, color)))),
-    deploys.map((iso, index) => h("g", { class: "deploy" }, h("title", {}, `Deploy at ${formatTime(iso, now)}`),
+    deploys.map((iso, index) => h("g", { class: "deploy" }, h("title", {}, `Nodes started at ${formatTime(iso, now)}`),
       h("line", { x1: x(Date.parse(iso)), x2: x(Date.parse(iso)), y1: -4, y2: "100%" }),
       // Of several marks that are close together, only the last has a label.
-      Date.parse(deploys[index + 1]) - Date.parse(iso) < (endMs - startMs) / 6 ? null : h("text", { x: x(Date.parse(iso)), y: -7 }, "deploy")))));
+      Date.parse(deploys[index + 1]) - Date.parse(iso) < (endMs - startMs) / 4 ? null : h("text", { x: x(Date.parse(iso)), y: -7 }, "node start")))));
 }

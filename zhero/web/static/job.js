@@ -80,11 +80,12 @@ function details(job, now) {
   ]);
 }
 
-// A job that sleeps in a loop has thousands of attempts, so only its last suspensions are listed.
+// A job that sleeps or continues in a loop has thousands of such attempts, so only the last ones are listed.
 function attemptsPanel(attempts, now) {
-  const hidden = new Set(attempts.filter((run) => run.status === "suspended").slice(0, -SUSPENSIONS_SHOWN));
+  const earlier = ["suspended", "continued"].map((status) => attempts.filter((run) => run.status === status).slice(0, -SUSPENSIONS_SHOWN));
+  const hidden = new Set(earlier.flat());
   return panel("Attempts",
-    hidden.size ? h("p", { class: "muted" }, `Not shown: ${pluralize(hidden.size, "earlier suspended attempt")}.`) : null,
+    earlier.filter((runs) => runs.length).map((runs) => h("p", { class: "muted" }, `Not shown: ${pluralize(runs.length, `earlier ${runs[0].status} attempt`)}.`)),
     attempts.filter((run) => !hidden.has(run)).map((run) => attempt(run, run === attempts.at(-1), now)));
 }
 

@@ -12,6 +12,7 @@ from ...jobs.shard import Shard
 from ...membership.fates import fate_of
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
+from ...schema.cleanups import is_cleanup, is_routine_cleanup
 from ...schema.events import JobFinished, JobInterrupted, JobQueued
 from ...schema.ids import JobId
 from ...schema.members import Incarnation
@@ -92,7 +93,8 @@ class FinishedJobs:
             self.record_ending(record, outcome, finished.number)
         if record.schedule:
             drop_old_failed_runs(log, record.schedule)
-        if finished.child_outcomes is None and not is_silent:  # A broadcast is counted by its child jobs.
+        is_counted = not (is_silent or is_routine_cleanup(record.header, record.attempt, outcome))
+        if finished.child_outcomes is None and is_counted:  # A broadcast is counted by its child jobs.
             self._waiters.count_finished(record.header.task, outcome, 1)
         if self._waiters.is_awaited(record.job):
             self._notify_waiters(log, record.job, outcome, finished.child_outcomes)
@@ -122,7 +124,7 @@ class FinishedJobs:
     def _count_caused_jobs(self, shard: Shard) -> None:
         jobs, shard.caused_jobs = shard.caused_jobs, []
         for job, header in jobs:
-            self._waiters.by_task[header.task]["enqueued"] += 1
+            self._waiters.by_task[header.task]["enqueued"] += not is_cleanup(header)
             if self._effects.listening:
                 self._effects.emit(JobQueued(job, header.task, header.announce, 0))
 
@@ -131,7 +133,7 @@ class FinishedJobs:
         if header is None:
             return
         status = outcomes[0].status
-        self._waiters.count_finished(header.task, outcomes[0], len(jobs))
+        self._waiters.count_finished(header.task, outcomes[0], len(jobs) - _count_routine_cleanups(batch))
         # The worker records no success of a broadcast. A failed part has no parent, so its retry can end in a batch.
         if (status is not Status.SUCCEEDED or header.scope == "all") and self.record_ending is not None:
             for record, outcome in zip(batch.records, outcomes, strict=False):
@@ -167,6 +169,12 @@ class FinishedJobs:
     ) -> None:
         """Send a job's result to the waiting callers, as soon as a failover can no longer lose the result."""
         log.when_committed(self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes))
+
+
+def _count_routine_cleanups(batch: FinishedBatch) -> int:
+    # A cleanup job has a checkpoint, so it always has a record.
+    runs = zip(batch.records, batch.outcomes, strict=False)
+    return sum([is_routine_cleanup(it.header, it.attempt, outcome) for it, outcome in runs if it.header.carried])
 
 
 def _is_recorded(finished: FinishedJob, *, is_gathered: bool) -> bool:
