@@ -280,7 +280,7 @@ def test_steps_that_0_4_0_has_saved_are_listed(tmp_path: Path) -> None:
         new("await approval.send('order-7', True), await hub.result('order-7')")
         assert new(steps) == [
             *saved,
-            ["approval", "received", 0, None, None, None, True],
+            ["approval", "received", 0, None, None, "True", True],
             ["fetch", "succeeded", 1, None, None, "'a token'", True],
         ]
 
