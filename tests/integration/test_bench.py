@@ -115,3 +115,11 @@ def test_failure_detection_benchmark_counts_each_detection_of_a_killed_node() ->
     assert (measure["name"], measure["rounds"]) == ("SIGKILL to dead", 2)
     assert report["counts"] == {"declared dead after SIGKILL": {"expected": 4, "counted": 4}}
     assert report["options"]["profile"] == "fast"
+
+
+def test_feature_benchmark_has_a_row_for_each_cluster_size() -> None:
+    process = bench("features", "messages", "sqlite_outbox", "--scale", "0.02")
+    assert (process.returncode, process.stderr) == (0, "")
+    rows = {cells[1].strip(): cells[2:-1] for line in process.stdout.splitlines()[4:] if (cells := line.split("|"))}
+    assert all(float(cell) > 0 for cell in rows["Queued message: send"])
+    assert [bool(cell.strip()) for cell in rows["Outbox on SQLite: job"]] == [True, True, True, False, False]
