@@ -250,6 +250,14 @@ async def hub_result(node: TestNode, text: str) -> object:
     return await node.result((await hang.enqueue()).id, text)
 
 
+async def job_stream(node: TestNode, text: str) -> object:
+    return await asyncio.to_thread(list, (await hang.enqueue()).stream_sync(timeout=text))
+
+
+async def hub_stream(node: TestNode, text: str) -> object:
+    return await asyncio.to_thread(list, node.stream_sync((await hang.enqueue()).id, timeout=text))
+
+
 async def take(node: TestNode, text: str) -> None:
     await hourly.take()
     await asyncio.to_thread(hourly.take_sync, 1, text)
@@ -359,7 +367,9 @@ PLACES = {
     "Job.outcomes(timeout)": job_wait("outcomes"),
     "Job.wait_accepted(timeout)": Place(wait_accepted, expected=None),
     "Limit.take_sync(timeout)": wait(take),
+    "Job.stream_sync(timeout)": wait(job_stream),
     "Hub.result(timeout)": wait(hub_result),
+    "Hub.stream_sync(timeout)": wait(hub_stream),
     "Hub.reschedule(run_in)": Place(reschedule),
     "Hub.erase(timeout)": Place(erase, expected=()),
     "Hub.plan(frequency)": Place(partial(plan, "frequency")),
