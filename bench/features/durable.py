@@ -73,7 +73,7 @@ async def suspensions(rig: Rig) -> None:
             pass
 
     async with rig.row("Suspend a job"):
-        jobs = await await_approval.enqueue_many([{}] * rig.count)
+        jobs = await await_approval.enqueue_many([dict[str, object]()] * rig.count)
         await rig.until_drained()
     readers = [asyncio.create_task(read(job)) for job in jobs]
     await rig.until_idle()

@@ -251,11 +251,13 @@ async def hub_result(node: TestNode, text: str) -> object:
 
 
 async def job_stream(node: TestNode, text: str) -> object:
-    return await asyncio.to_thread(list, (await hang.enqueue()).stream_sync(timeout=text))
+    job = await hang.enqueue()
+    return await asyncio.to_thread(lambda: [*job.stream_sync(timeout=text)])
 
 
 async def hub_stream(node: TestNode, text: str) -> object:
-    return await asyncio.to_thread(list, node.stream_sync((await hang.enqueue()).id, timeout=text))
+    job = await hang.enqueue()
+    return await asyncio.to_thread(lambda: [*node.stream_sync(job.id, timeout=text)])
 
 
 async def take(node: TestNode, text: str) -> None:
