@@ -39,6 +39,9 @@ class JobPipeline:
             self._parts.worker.process_pending(self._parts.dispatcher.has_local_work)
         if self._parts.scheduler.skipped:
             self._notify_skipped()
+        if self._pending_work.cluster and self._parts.waiters.upcoming:
+            for caller, job, cancel in self._parts.waiters.take_stranded(self._parts.scheduler.next_occurrence):
+                self._parts.calls.reroute(caller, job, cancel, now_ms)
         if self._watched.touched:
             self._parts.watches.process_pending()
 
@@ -146,4 +149,5 @@ class JobPipeline:
         delayed = self._parts.shards.delayed
         if delayed is not None:
             for job in skipped:
+                self._parts.waiters.upcoming.pop(job, None)
                 delayed.when_committed(self._parts.limits.backups, partial(self._parts.waiters.handle_skipped, job))

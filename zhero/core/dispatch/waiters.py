@@ -6,7 +6,7 @@ redirected. `Limits.waiters_max_count` bounds the number of callers.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress
 
@@ -35,6 +35,7 @@ class Waiters:
         self._effects = effects
         self.by_job: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
         self._job_by_caller: dict[Caller, JobId] = {}
+        self.upcoming: dict[JobId, None] = {}  # the awaited runs of schedules, which were not stored at that time
         # task -> counter name -> count
         self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))
 
@@ -54,6 +55,18 @@ class Waiters:
             self._effects.reply(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
             return
         self.wait(caller, job, cancel=False)
+        if is_next_occurrence:
+            self.upcoming[job] = None
+
+    def take_stranded(self, is_upcoming: Callable[[JobId], object]) -> list[tuple[Caller, JobId, bool]]:
+        """Remove and return the callers that wait for a schedule's next run, if this node will not start that run.
+
+        Another node has become the owner, or a merge has shown that it has started or skipped the run.
+        """
+        gone = [job for job in self.upcoming if job not in self.by_job or not is_upcoming(job)]
+        for job in gone:
+            del self.upcoming[job]
+        return self.take_waiters_of([job for job in gone if self._shards.find_job(job) is None])
 
     def resume_await(self, caller: Caller, job: JobId, *, is_next_occurrence: bool) -> None:
         """Reply to a caller that has waited for the commit of a stored result, unless it no longer waits here."""

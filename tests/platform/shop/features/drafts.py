@@ -19,7 +19,7 @@ if hasattr(zhero, "ErasureReport"):
     @zhero.task
     async def withdraw_draft(job_id: str, key: str) -> None:
         with running("withdraw_draft", key):
-            job, lines = draft.get_job(job_id), []
+            job, lines = await draft.get_job(job_id), []
             async with contextlib.aclosing(job.follow()) as views:
                 async for view in views:
                     if view.is_suspended and view.progress == zhero.Progress(1, 2):

@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
-from tests.support.engine_cluster import Peer, form_cluster
+from tests.support.engine_cluster import Peer, form_cluster, owner_of
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, FindJob, Leave, WakeJob
-from zhero.core.schema.values import ProgressReport
+from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, FindJob, Leave, ListJobs, WakeJob
+from zhero.core.schema.values import ProgressReport, TaskSpec
 
 CHANGED = ActionResult(False)
 
@@ -66,3 +66,23 @@ def test_watch_is_not_lost_with_the_primary(departure) -> None:
     c.ask_and_wait(WakeJob(job))
     cluster.run(100)
     assert c.replies[ref] == CHANGED
+
+
+@pytest.mark.parametrize("is_cancelled", [True, False])
+def test_wait_for_the_next_run_of_a_schedule_ends_although_its_owner_was_cut_off(is_cancelled) -> None:
+    cluster = form_cluster("a", "b", "c", specs=(TaskSpec("report", frequency_ms=90_000),))
+    cluster.run(5_000)
+    owner = owner_of(cluster)
+    others = {name: peer for name, peer in cluster.peers.items() if peer is not owner}
+    (run,) = owner.ask_and_wait(ListJobs("report")).jobs
+    ref = owner.ask(AwaitResult(run.job))
+    for name in others:
+        cluster.cut(owner.name, name)
+    cluster.run(20_000)
+    if is_cancelled:
+        assert next(iter(others.values())).ask_and_wait(CancelJob(run.job)) == ActionResult(True)
+    cluster.heal()
+    cluster.run(20_000)
+    assert (ref in owner.replies) == is_cancelled
+    cluster.run(90_000)
+    assert is_cancelled or owner.replies[ref].outcome.is_success

@@ -168,6 +168,7 @@ class FinishedJobs:
         self, log: ShardLog, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
     ) -> None:
         """Send a job's result to the waiting callers, as soon as a failover can no longer lose the result."""
+        self._waiters.upcoming.pop(job, None)
         log.when_committed(self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes))
 
 
