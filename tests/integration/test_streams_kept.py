@@ -12,6 +12,8 @@ import pytest
 import zhero
 from tests.support.streams import Page
 from tests.support.waiting import PATIENCE_S, until
+from zhero.core.schema.requests import AwaitResult, JobResult
+from zhero.core.schema.values import Outcome, Status
 from zhero.runtime.node_channel import NodeChannel
 from zhero.streams.snapshot import current_parts
 from zhero.testing import TestNode
@@ -214,3 +216,27 @@ async def test_waiting_readers_make_no_calls_until_their_job_changes(monkeypatch
             await go.send(job.id, 1, key=key, hub=worker)
         assert [await page.end() for page in pages] == [["hello"]] * 2
         assert (await asyncio.wait_for(states, PATIENCE_S))[-1] == "succeeded"
+
+
+async def test_reader_ends_with_its_job_although_the_run_that_it_follows_goes_on(monkeypatch):
+    """After a partition, the job can have finished on another node. This test gives the reader that answer."""
+    finished_elsewhere, ask = asyncio.Event(), NodeChannel.ask
+
+    async def answer(self, call):
+        if type(call) is not AwaitResult or call.seen or call.if_finished:
+            return await ask(self, call)
+        await finished_elsewhere.wait()
+        return JobResult(call.job, Outcome(Status.CANCELLED))
+
+    @zhero.task
+    async def stale():
+        zhero.emit("a")
+        await asyncio.Event().wait()
+
+    async with zhero.Node([stale], drain_timeout=0):
+        job = await stale.enqueue()
+        monkeypatch.setattr(NodeChannel, "ask", answer)
+        await (page := Page(job.stream())).shows("a")
+        finished_elsewhere.set()
+        with pytest.raises(zhero.JobCancelled):
+            await page.end()

@@ -7,7 +7,7 @@ The readers for which a reply had no news continue in a request of their own, so
 import asyncio
 from contextvars import Context
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..channel import Channel
 from ..codec.output_polls import POLL_MAX_COUNT, News, Poll, Want, pack_poll, unpack_news
@@ -38,11 +38,18 @@ _unsent: dict[_Key, list[_Waiter]] = {}
 _requests: set[asyncio.Task[None]] = set()
 
 
-async def await_news(channel: Channel, worker: Incarnation, want: Want) -> News:
-    """Wait for a worker's news. A worker that does not reply counts as absent."""
+async def await_news(channel: Channel, worker: Incarnation, want: Want, ended: asyncio.Future[Any]) -> News:
+    """Wait for a worker's news. A worker that does not reply counts as absent, and so does any run after `ended`.
+
+    After a partition, a worker can go on with its run although the job has finished on another one.
+    """
     loop = asyncio.get_running_loop()
     _add(_Key(loop, channel, worker), [waiter := _Waiter(want, loop.create_future())])
-    return await waiter.future
+    try:
+        await asyncio.wait([waiter.future, ended], return_when=asyncio.FIRST_COMPLETED)
+        return waiter.future.result() if waiter.future.done() else _ABSENT
+    finally:
+        waiter.future.cancel()
 
 
 async def find_news(channel: Channel, want: Want, worker: Incarnation | None = None) -> News | None:

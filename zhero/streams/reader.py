@@ -145,7 +145,7 @@ class _Reader:
     async def _read_run(self, worker: Incarnation, generation: int, ended: asyncio.Future[JobResult]) -> Batches:
         """Follow a run until it ends, or its worker stops replying."""
         while not ended.done():
-            news = await await_news(self._channel, worker, Want(self._target.job, generation, *self._cursor))
+            news = await await_news(self._channel, worker, Want(self._target.job, generation, *self._cursor), ended)
             if news.is_absent:
                 return
             if parts := self._take_news(news, generation):
