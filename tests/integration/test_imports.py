@@ -118,7 +118,8 @@ def test_help_loads_only_the_parser(tmp_path: Path) -> None:
     assert not loaded & {"asyncio", "importlib.metadata", "msgpack", "zmq", "zhero.core", "zhero.runtime"}
 
 
-def test_status_loads_a_client_and_no_node() -> None:
+def test_status_loads_a_client_and_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # `status` reads any journal that another program has left in the project.
     node = zhero.Node([])
     node.start()
     try:
@@ -126,7 +127,7 @@ def test_status_loads_a_client_and_no_node() -> None:
     finally:
         node.stop()
     assert "zhero.client" in loaded
-    assert not loaded & {"zhero.node", "zhero.core.engine", "sqlite3", "zhero.web", "importlib.metadata"}
+    assert loaded & {"zhero.node", "zhero.core.engine", "sqlite3", "zhero.web", "importlib.metadata"} == set()
 
 
 def test_import_alone_marks_a_test_run(tmp_path: Path) -> None:
