@@ -43,7 +43,7 @@ _WRAPPERS = ("async_generator_asend", "async_generator_athrow", "anext_awaitable
 """The awaitables that the interpreter puts around a coroutine or a generator. Their types have no public names."""
 _EXITS = ("__exit__", "__aexit__")
 _OWN_PACKAGE = "zhero.steps."
-"""It has most frames of a waiting task. Apart from the self-check, they open no timeout and no unsafe block."""
+"""The package whose frames `Stack` skips. Only the self-check opens a timeout or an unsafe block there."""
 _GENERATOR_MANAGERS = ("_GeneratorContextManager", "_AsyncGeneratorContextManager")
 
 

@@ -32,7 +32,7 @@ def each_part_sync(channel: Channel, batches: Batches, timeout_s: float | None) 
 
 
 def each_sync[T](channel: Channel, items: AsyncGenerator[T], timeout_s: float | None = None) -> Generator[T]:
-    """Yield the items that are not empty, and block between them. The current job releases its slot meanwhile.
+    """Yield the items, and block between them. The current job releases its slot meanwhile.
 
     Raises:
         TimeoutError: No item has arrived for `timeout_s`.
