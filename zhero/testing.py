@@ -158,9 +158,7 @@ class TestNode(Node):
         )
         self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.
         self._lifecycle.warns_of_lost_jobs = False  # A test may end with jobs in the queue.
-        self._builtin_names = {
-            name for name, task in self.tasks.items() if definition_of(task).code.function.startswith("zhero.")
-        }
+        self._builtin_names = {name for name, task in self.tasks.items() if not definition_of(task).code.function}
         self._has_given_tasks = len(self.tasks) > len(self._builtin_names)
 
     def start(self) -> None:

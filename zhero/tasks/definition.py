@@ -70,11 +70,7 @@ class TaskDefinition:
         self.signature.adapter.sensitive = options.spec.sensitive
         self._check_function(label)
         self.mode: Literal["async", "thread", "process"] = self._resolve_executor(options.executor, label)
-        file, digest = identify_code(function)
-        code = Code(
-            function_name(declaration), CLAIMS_NAME if options.claims_name else file, digest, options.spec.version
-        )
-        self.code = self.signature.add_parameters_to(code._replace(other_modules=other_modules(declaration)))
+        self.code = self.signature.add_parameters_to(_identify(options, function, declaration))
         self.bound_values = {} if options.claims_name else bound_values(function)
         # The function of an integration accepts any job, and passes it on to a function with these parameters.
         if (inner := getattr(function, "__zhero_parameters__", None)) is not None:
@@ -421,3 +417,14 @@ class TaskDefinition:
                     "level of a module"
                 )
         return executor
+
+
+def _identify(options: ParsedOptions, function: Callable[..., Any], declaration: Any) -> Code:
+    """Return what other processes compare to recognize a task's code."""
+    name = function_name(declaration)
+    # A built-in task is identified by its name alone, so that its stored jobs outlast a change of zhero's own modules.
+    if name.startswith(("zhero.", "zhero:")):
+        return Code(file=CLAIMS_NAME, version=options.spec.version)
+    file, digest = identify_code(function)
+    file = CLAIMS_NAME if options.claims_name else file
+    return Code(name, file, digest, options.spec.version, other_modules=other_modules(declaration))

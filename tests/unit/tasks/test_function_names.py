@@ -21,6 +21,7 @@ from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue, Leave
 from zhero.core.schema.values import TaskSpec
 from zhero.tasks.function_names import function_name
+from zhero.tasks.template import definition_of
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
 CLAIMING = replace(BLOG, definition=Definition(BLOG.function, CLAIMS_NAME).text)
@@ -359,3 +360,12 @@ async def test_shorter_module_name_is_another_function_if_it_is_another_file(
         async with zhero.Node([own]):
             with pytest.raises(zhero.TaskNotFound, match="another function") if is_other_file else nullcontext():
                 await (await other.enqueue()).result()
+
+
+@pytest.mark.parametrize("stored", ["zhero.node:run_action", "zhero.elsewhere:renamed"])
+def test_built_in_task_recognizes_jobs_from_any_layout_of_the_package(stored: str) -> None:
+    own = definition_of(zhero.Node(tasks=[]).tasks["runAction"]).code
+    job = Definition(stored, "other.py", "other code")
+    assert own.is_same_function(job)
+    assert job.may_run(own)
+    assert not own.digest  # 0.5.0 would compare it, and then the file names.
