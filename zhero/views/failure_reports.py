@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.dispatch.workflows.step_results import was_failed_by_primary
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import JobFinished
 from ..core.schema.ids import display_id
 from ..core.schema.payloads import CarriedHeaders
-from ..core.schema.values import Disposition, Failure, Run, RunReport, Status
+from ..core.schema.values import Disposition, Failure, Run, RunReport, Status, was_failed_by_primary
 from ..diagnostics.logger import LOG
 
 JOB_FINISHED = "zhero_job_finished"

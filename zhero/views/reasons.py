@@ -7,13 +7,21 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Literal
 
-from ..core.jobs.crashes import NODE_DIED
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import DURATION_MAX_MS
 from ..core.rules.search import is_suspension
 from ..core.schema.ids import NO_JOB, format_job_id
 from ..core.schema.stored_as_jobs import WORKFLOW_TASK
-from ..core.schema.values import CHILD_WAIT_PREFIX, JOB_WAITING, SNOOZE_KINDS, Failure, JobInfo, JobState, Status
+from ..core.schema.values import (
+    CHILD_WAIT_PREFIX,
+    JOB_WAITING,
+    NODE_DIED,
+    SNOOZE_KINDS,
+    Failure,
+    JobInfo,
+    JobState,
+    Status,
+)
 from ..core.schema.waits import Blocker, Wait
 from .limits import describe_limit, format_rate
 

@@ -23,13 +23,12 @@ from hashlib import blake2b
 
 from ..schema.records import JobRecord
 from ..schema.stored_as_jobs import kind_of
-from ..schema.values import Failure, Header, Outcome, Status
+from ..schema.values import NODE_DIED, Failure, Header, Outcome, Status
 
 SUSPECT_DEATHS = 2
 POISON_DEATHS = 3
 DOUBLINGS_MAX_COUNT = 6
 """How often `crash_delay` is doubled for one job before the delay stops growing."""
-NODE_DIED = "NodeDied"
 
 
 def can_kill(header: Header) -> bool:

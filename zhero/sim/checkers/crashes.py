@@ -6,10 +6,9 @@ job can really outlive three workers, and the count of deaths can be lost togeth
 
 from collections import Counter
 
-from ...core.jobs.crashes import NODE_DIED
 from ...core.limits import Limits
 from ...core.schema.events import JobFinished, JobRetried, PeerDied
-from ...core.schema.values import Run
+from ...core.schema.values import NODE_DIED, Run
 from ..processes.node import SimNode
 from ..trace import InvariantViolation
 from .fault_history import FaultHistory

@@ -17,7 +17,6 @@
 
 from collections import Counter
 
-from ...core.jobs.crashes import NODE_DIED
 from ...core.jobs.lineage import has_had
 from ...core.jobs.shard import Shard
 from ...core.limits import PROFILES
@@ -27,7 +26,7 @@ from ...core.schema.events import JobRetried
 from ...core.schema.idempotency import SALT_HEADER
 from ...core.schema.ids import JobId
 from ...core.schema.tags import AFTER_ERASURE_HEADER, CALLED_AFTER_HEADER
-from ...core.schema.values import JOB_EXPIRED, Run, Status
+from ...core.schema.values import JOB_EXPIRED, NODE_DIED, Run, Status
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario

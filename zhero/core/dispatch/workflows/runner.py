@@ -41,14 +41,14 @@ from ...schema.entries import (
 )
 from ...schema.ids import JobId, step_id
 from ...schema.timestamps import deadline_after
-from ...schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Status
+from ...schema.values import CANNOT_START, SUCCEEDED, Failure, Header, JobState, Outcome, Status
 from ...schema.workflows import NEVER_MS, PROVISIONAL, StepSpec
 from ..failure_handlers import append_final
 from ..remains import discard_failed_job
 from ..waiters import Waiters
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
 from .step_inputs import InputTooLarge, StepInputs, describe_failure
-from .step_results import CANNOT_START, could_not_start, is_not_kept, not_kept, unusable
+from .step_results import could_not_start, is_not_kept, not_kept, unusable
 
 STEPS_PER_ITERATION = 200
 """Maximum number of workflow steps that are started or cleaned up in one iteration of the event loop."""

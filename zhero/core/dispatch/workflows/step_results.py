@@ -6,12 +6,8 @@ from ...schema.entries import MarkedFailed, StepCompleted
 from ...schema.payloads import ENCODED_NONE
 from ...schema.records import JobRecord
 from ...schema.stored_output import without_output
-from ...schema.values import Failure, Outcome, Status
+from ...schema.values import CANNOT_START, RESULT_UNUSABLE, Failure, Outcome, Status, was_failed_by_primary
 
-CANNOT_START = "CanNotBegin"
-"""The value of `Failure.kind` for a workflow step that cannot start because earlier steps returned invalid results."""
-RESULT_UNUSABLE = "ResultUnusable"
-"""The value of `Failure.kind` for a workflow step whose result is needed, but cannot be sent or stored."""
 RESULT_NOT_KEPT = "ResultNotKept"
 """The value of `Failure.kind` for a job that has succeeded, but whose result its workflow has not stored."""
 SMALL_RESULT_BYTES = 1_000
@@ -72,9 +68,3 @@ def is_not_kept(outcome: Outcome) -> bool:
 def could_not_start(failure: Failure | None) -> bool:
     """Return whether `failure` means that a workflow step could not be started."""
     return failure is not None and failure.kind == CANNOT_START and was_failed_by_primary(failure)
-
-
-def was_failed_by_primary(failure: Failure | None) -> bool:
-    """Return whether `failure` was created by the primary of a workflow step, and not raised by the step's task."""
-    # Task code could raise an exception with one of these names. Only such a failure has a traceback.
-    return failure is not None and failure.kind in (CANNOT_START, RESULT_UNUSABLE) and not failure.traceback

@@ -10,7 +10,6 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.jobs.crashes import NODE_DIED
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.events import JobFinished, JobRetried
@@ -19,6 +18,7 @@ from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, GetStat
 from zhero.core.schema.values import (
     JOB_SLEEPING,
     JOB_WAITING,
+    NODE_DIED,
     Disposition,
     Failure,
     JobState,
