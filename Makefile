@@ -59,21 +59,21 @@ PYTEST := $(BIN)/python -m pytest $(REPORT)
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 
 # These tests reach every part that depends on the version of pyzmq or msgpack.
-COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
+COMPAT_TESTS := tests/unit/model/codec/test_values.py tests/unit/model/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
 	$(patsubst %,tests/integration/test_%.py,client large_payloads)
 # These tests reach the parts that depend on the version of Django. In .venv, django-celery-beat holds that version back.
 # One test forks a process with threads on purpose, and Python's warning about that would be an error here.
 test-newest: COMPAT_TESTS = $(patsubst %,tests/integration/test_django_%.py,backend queues transactions) -k "not forked" \
 	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 # These tests reach the parts in which threads share state, or inherit a context.
-test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.py tests/unit/runtime/test_mailbox.py \
-	tests/unit/runtime/execution/test_thread_jobs.py tests/unit/concurrency/test_thread_context.py \
+test-free-threaded: COMPAT_TESTS = tests/unit/runtime/network/test_nonblocking.py tests/unit/runtime/driver/test_mailbox.py \
+	tests/unit/runtime/executor/test_thread_jobs.py tests/unit/system/concurrency/test_thread_context.py \
 	$(patsubst %,tests/integration/test_%.py,concurrent_enqueues intake)
-# These tests reach the branches for macOS in zhero/system/.
-MACOS_TESTS ?= tests/unit/system tests/unit/cluster/test_addresses.py tests/unit/runtime/journal/test_data_dir.py \
+# These tests reach the branches for macOS in zhero/_system/os/.
+MACOS_TESTS ?= tests/unit/system/os tests/unit/runtime/discovery/test_addresses.py tests/unit/runtime/storage/journal/test_data_dir.py \
 	$(patsubst %,tests/integration/test_%.py,node forks_and_descriptors processes)
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
-LOWEST_INTEGRATIONS = $(shell sed -n 's/^    "\([a-z-]*\)": "\([0-9.]*\)",$$/\1==\2/p' zhero/integrations.py)
+LOWEST_INTEGRATIONS = $(shell sed -n 's/^    "\([a-z-]*\)": "\([0-9.]*\)",$$/\1==\2/p' zhero/_system/integrations.py)
 INTEGRATION_TESTS := tests/unit/test_opentelemetry.py tests/unit/test_sentry.py \
 	$(patsubst %,tests/integration/test_%.py,celery django_backend django_transactions fastapi fastapi_background \
 	fastapi_dependencies fastapi_routes flask outbox pytest_plugin sqlalchemy)
@@ -152,13 +152,13 @@ mypy pyright: $(INSTALLED)
 	$(BIN)/$@
 
 demo: $(INSTALLED)
-	@$(BIN)/python -m zhero.demo
+	@$(BIN)/python -m examples.demo
 
 sim: failed
-	@$(BIN)/python -m zhero.sim --seeds $(SEEDS)
+	@$(BIN)/python -m tests.sim --seeds $(SEEDS)
 
 failed: $(INSTALLED)
-	@$(BIN)/python -m zhero.sim --failed
+	@$(BIN)/python -m tests.sim --failed
 
 properties: $(INSTALLED)
 	ZHERO_TIMES=$(TIMES) $(PYTEST) tests/property

@@ -21,9 +21,9 @@ from functools import partial
 from pathlib import Path
 
 import zhero
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 from zhero.web import local
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
 
 from .jobs import TO
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 
 from tests.chaos import distribution
 from tests.chaos.supervisor import TrialFailed
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
 

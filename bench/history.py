@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import Any
 
 import zhero
-from zhero.codec.values import encode
-from zhero.history.records import POSITION_SHIFT, Batch, Search, pack_details, unpack_details
-from zhero.history.service import HISTORY_FILE, HistoryConfig
-from zhero.history.store import Store
-from zhero.history.terms import field_hash, words_of
+from zhero._model.codec.values import encode
+from zhero._runtime.history.records import POSITION_SHIFT, Batch, Search, pack_details, unpack_details
+from zhero._runtime.history.service import HISTORY_FILE, HistoryConfig
+from zhero._runtime.history.store import Store
+from zhero._runtime.history.terms import field_hash, words_of
 
 from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .stall_monitor import TICK_S, StallMonitor

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import zhero
-from zhero.codec.values import encode
-from zhero.core.limits import MIB, PAYLOAD_MAX_BYTES
+from zhero._model.codec.values import encode
+from zhero._model.schema.limits import MIB, PAYLOAD_MAX_BYTES
 
 from .measure import Report, column
 from .processes import Child, start, within

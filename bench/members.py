@@ -40,11 +40,11 @@ from pathlib import Path
 from typing import Any
 
 import zhero
-from zhero.cluster.directory import parse_endpoint
-from zhero.core.limits import PROFILES, Profile
-from zhero.sim.checkers.membership import find_disagreement
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
+from tests.sim.checkers.membership import find_disagreement
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from zhero._model.schema.limits import PROFILES, Profile
+from zhero._runtime.discovery.directory import parse_endpoint
 
 from .measure import BenchmarkError, Measure, Plan, Report, column, make_parser, plan_from_args, run
 from .traffic import count_traffic

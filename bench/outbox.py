@@ -27,7 +27,7 @@ from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 import zhero
-from zhero.runtime.journal.data_dir import DATABASE_FILE
+from zhero._runtime.storage.journal.data_dir import DATABASE_FILE
 from zhero.sqlalchemy import Outbox
 
 from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds

@@ -18,8 +18,8 @@ from functools import partial
 from typing import Any
 
 import zhero
-from zhero.channel import channel_of
-from zhero.core.schema.requests import GetStats, Stats
+from zhero._model.schema.requests import GetStats, Stats
+from zhero._runtime.channel import channel_of
 
 from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .stall_monitor import StallMonitor

@@ -9,13 +9,23 @@ import gc
 from collections.abc import Callable
 from typing import NamedTuple
 
-from zhero.codec import frames as wire
-from zhero.core.limits import Limits
-from zhero.core.schema.effects import Emit, Send, SendToEndpoint
-from zhero.core.schema.events import PeerDied, PeerLeft
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from tests.sim.checkers.membership import find_disagreement
+from tests.sim.environment.clock import SimClock
+from tests.sim.environment.routes import NetworkQuality
+from tests.sim.processes.address import SimAddress
+from tests.sim.processes.callers import SimLocalCaller
+from tests.sim.processes.node import SimNode
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import CLUSTER, Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.workload import SimOptions
+from zhero._model.codec import frames as wire
+from zhero._model.schema.effects import Emit, Send, SendToEndpoint
+from zhero._model.schema.events import PeerDied, PeerLeft
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     AwaitResult,
     Call,
@@ -26,17 +36,7 @@ from zhero.core.schema.requests import (
     Leave,
     LeaveResult,
 )
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.checkers.membership import find_disagreement
-from zhero.sim.environment.clock import SimClock
-from zhero.sim.environment.routes import NetworkQuality
-from zhero.sim.processes.address import SimAddress
-from zhero.sim.processes.callers import SimLocalCaller
-from zhero.sim.processes.node import SimNode
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import CLUSTER, Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.workload import SimOptions
+from zhero._model.schema.values import TaskSpec
 
 from .measure import BenchmarkError
 

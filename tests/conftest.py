@@ -17,7 +17,7 @@ import pytest
 from hypothesis import settings
 
 from tests.release import PYTEST_PARTS, part_of
-from zhero.tasks.running_nodes import outbox_tasks
+from zhero._api.tasks.running_nodes import outbox_tasks
 
 pytest.register_assert_rewrite("tests.support")
 

@@ -22,20 +22,25 @@ from unittest.mock import patch
 
 import zhero
 from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
-from zhero.cli.parser import build_parser, commands_of
-from zhero.integrations import LOWEST_VERSIONS
-from zhero.settings.resolve import SETTINGS
-from zhero.tasks.batch_options import REFUSED_OPTIONS
-from zhero.tasks.job_options import JOB_OPTION_NAMES
-from zhero.tasks.task import OPTIONS
+from zhero._api.tasks.batch_options import REFUSED_OPTIONS
+from zhero._api.tasks.job_options import JOB_OPTION_NAMES
+from zhero._api.tasks.task import OPTIONS
+from zhero._cli.parser import build_parser, commands_of
+from zhero._dashboard.actions import ACTIONS
+from zhero._dashboard.metrics import render_metrics
+from zhero._dashboard.screens import SCREENS
+from zhero._dashboard.site import Dashboard
+from zhero._runtime.settings.resolve import SETTINGS
+from zhero._system.integrations import LOWEST_VERSIONS
 from zhero.testing import TestNode
-from zhero.web.actions import ACTIONS
-from zhero.web.metrics import render_metrics
-from zhero.web.screens import SCREENS
-from zhero.web.site import Dashboard
 
 REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
-MODULES_WITH_KEYWORDS = ("zhero.tasks.decorator", "zhero.tasks.batch", "zhero.node", "zhero.hosting.keywords")
+MODULES_WITH_KEYWORDS = (
+    "zhero._api.tasks.decorator",
+    "zhero._api.tasks.batch",
+    "zhero._api.node.node",
+    "zhero._api.hosting.keywords",
+)
 GENERATED_KEYWORDS = re.compile(r"^(( +)# generated: ([\w ]+)\n).*?^( +# end)$", re.DOTALL | re.MULTILINE)
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
@@ -109,7 +114,7 @@ def format_default(value: object) -> str:
 
 
 def task_options() -> str:
-    texts = {name: text for name, (_, text) in attributes_of("zhero.tasks.task", "Task").items()}
+    texts = {name: text for name, (_, text) in attributes_of("zhero._api.tasks.task", "Task").items()}
     rows = [
         (code(name), COMPUTED_OPTION_DEFAULTS.get(name) or format_default(getattr(zhero.Task, name)), texts[name])
         for name in sorted(OPTIONS.names)
@@ -119,7 +124,7 @@ def task_options() -> str:
 
 def option_keywords() -> Iterator[str]:
     """Yield the keyword parameters of `zhero.task`, except `scope`, by which its overloads differ."""
-    for name, (annotation, _) in attributes_of("zhero.tasks.task", "Task").items():
+    for name, (annotation, _) in attributes_of("zhero._api.tasks.task", "Task").items():
         if name in OPTIONS.names and name != "scope":
             match annotation:
                 case ast.Subscript(slice=ast.Tuple([declared, _])):
@@ -186,7 +191,7 @@ async def scrape() -> str:
         await example.on(node).enqueue()
         await node.advance()
         status = replace(await node.status(), outboxes=(zhero.OutboxView("default", 0),))
-        with patch("zhero.web.metrics.complete_status", return_value=status):  # A test node bypasses outboxes.
+        with patch("zhero._dashboard.metrics.complete_status", return_value=status):  # A test node bypasses outboxes.
             return await render_metrics(node)
 
 

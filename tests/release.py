@@ -73,7 +73,7 @@ def arguments_of(part: str, workers: int) -> list[str]:
         return ["-m", "tests.mutations", *NAMES[MUTATIONS.index(part) :: len(MUTATIONS)]]
     if part == "lowest-integrations":  # It needs an environment of its own, which make creates.
         return ["-c", "import os; os.execlp('make', 'make', 'test-lowest-integrations')"]
-    return ["-m", "zhero.sim", "--failed"] if part == "failed-seeds" else ["-m", f"tests.{part}"]
+    return ["-m", "tests.sim", "--failed"] if part == "failed-seeds" else ["-m", f"tests.{part}"]
 
 
 def tree_hash() -> str:

@@ -58,7 +58,7 @@ class Trial:
 
 def seeds(seed: int, jobs: int) -> Trial:
     count = str(ROUND_SEEDS)
-    return Trial([sys.executable, "-m", "zhero.sim", "--seeds", count, "--from", str(seed), "--jobs", str(jobs)])
+    return Trial([sys.executable, "-m", "tests.sim", "--seeds", count, "--from", str(seed), "--jobs", str(jobs)])
 
 
 def chaos(seed: int, jobs: int) -> Trial:

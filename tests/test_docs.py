@@ -16,8 +16,8 @@ import pytest
 
 from tests.reference_tables import dashboard_routes, descriptions_in, outdated_pages
 from tests.support.docstrings import definition_of
-from zhero.cli.parser import build_parser, commands_of, options_of
-from zhero.core.limits import PROFILES, Limits
+from zhero._cli.parser import build_parser, commands_of, options_of
+from zhero._model.schema.limits import PROFILES, Limits
 
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"

@@ -6,7 +6,8 @@ import inspect
 import re
 
 import zhero
-from zhero import errors, testing
+from zhero import testing
+from zhero._system import errors
 
 PUBLIC = [
     # tasks and nodes

@@ -1,4 +1,4 @@
-"""Check that no module outside `zhero/system/` asks which operating system it runs on."""
+"""Check that no module outside `zhero/_system/os/` asks which operating system it runs on."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_only_the_system_layer_asks_for_the_operating_system() -> None:
         for line, question in questions_in(file.read_text(encoding="utf-8"))
         if EXEMPT.get(file.relative_to(PACKAGE).as_posix()) != question
     ]
-    assert not found, "use or add an operation of zhero/system/:\n" + "\n".join(found)
+    assert not found, "use or add an operation of zhero/_system/os/:\n" + "\n".join(found)
 
 
 @pytest.mark.parametrize(

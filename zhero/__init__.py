@@ -16,9 +16,11 @@ Example:
 
 from typing import TYPE_CHECKING
 
-from . import _deferred
-from ._version import __version__
-from .errors import (
+from zhero import _deferred
+
+# This import passes the id of a test run on to subprocesses.
+from zhero._runtime.settings import process_kind as _process_kind  # noqa: F401  # pyright: ignore[reportUnusedImport]
+from zhero._system.errors import (
     AlreadyQueued,
     BindFailed,
     Bug,
@@ -63,56 +65,63 @@ from .errors import (
     TooMany,
     ZheroError,
 )
-
-# This import passes the id of a test run on to subprocesses.
-from .settings import process_kind as _process_kind  # noqa: F401  # pyright: ignore[reportUnusedImport]
+from zhero._version import __version__
 
 if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
-    from .client import Client
-    from .core.schema.values import Progress
-    from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
-    from .hosting.serving import run, serve
-    from .hub import Hub
-    from .node import Node
-    from .producer.default import enqueue_sync, get_hub
-    from .queries.failures import FailureGroup, FailureGroups
-    from .queries.workflows import WorkflowStep, WorkflowView
-    from .runtime.execution.backoff import Backoff
-    from .runtime.execution.children.hooks import child_index, on_child_start
-    from .runtime.execution.context import Context, current
-    from .steps.continuing import Continue
-    from .steps.decorator import step
-    from .steps.messages import Message
-    from .steps.patches import patched
-    from .steps.sleeps import sleep, sleep_sync
-    from .streams.emit import emit
-    from .streams.part import Part
-    from .tasks.batch import BatchTask, batch
-    from .tasks.decorator import task, task_from
-    from .tasks.draft import Draft
-    from .tasks.dynamic_schedules.plan import Plan
-    from .tasks.flow import Flow, FlowStep
-    from .tasks.flow_values import StepFailure
-    from .tasks.job import Job
-    from .tasks.job_filter import JobFilter
-    from .tasks.limits import Limit
-    from .tasks.middleware import Carry, EnqueueContext, Middleware
-    from .tasks.task import Task
-    from .tasks.unique import Unique
-    from .units import Duration
-    from .views.deaths import DeathView
-    from .views.durable_steps import DurableStepView
-    from .views.erasures import ErasureReport
-    from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
-    from .views.exports import ExportSummary, ImportSummary
-    from .views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
-    from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
-    from .views.outboxes import OutboxView
-    from .views.outcomes import MemberOutcome, Outcomes
-    from .views.problems import Problem
-    from .views.queues import QueueView
-    from .views.reasons import WaitReason
-    from .views.stuck_work import OverdueThreadView, StalledScheduleView
+    from zhero._api.client.client import Client
+    from zhero._api.hosting.default import enqueue_sync, get_hub
+    from zhero._api.hosting.serving import run, serve
+    from zhero._api.hub import Hub
+    from zhero._api.node.node import Node
+    from zhero._api.queries.failures import FailureGroup, FailureGroups
+    from zhero._api.queries.workflows import WorkflowStep, WorkflowView
+    from zhero._api.steps.continuing import Continue
+    from zhero._api.steps.decorator import step
+    from zhero._api.steps.messages import Message
+    from zhero._api.steps.patches import patched
+    from zhero._api.steps.sleeps import sleep, sleep_sync
+    from zhero._api.streams.emit import emit
+    from zhero._api.streams.part import Part
+    from zhero._api.tasks.batch import BatchTask, batch
+    from zhero._api.tasks.decorator import task, task_from
+    from zhero._api.tasks.draft import Draft
+    from zhero._api.tasks.dynamic_schedules.plan import Plan
+    from zhero._api.tasks.flow import Flow, FlowStep
+    from zhero._api.tasks.flow_values import StepFailure
+    from zhero._api.tasks.job import Job
+    from zhero._api.tasks.job_filter import JobFilter
+    from zhero._api.tasks.limits import Limit
+    from zhero._api.tasks.middleware import Carry, EnqueueContext, Middleware
+    from zhero._api.tasks.task import Task
+    from zhero._api.tasks.unique import Unique
+    from zhero._model.schema.values import Progress
+    from zhero._model.views.deaths import DeathView
+    from zhero._model.views.durable_steps import DurableStepView
+    from zhero._model.views.erasures import ErasureReport
+    from zhero._model.views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
+    from zhero._model.views.exports import ExportSummary, ImportSummary
+    from zhero._model.views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
+    from zhero._model.views.models import (
+        AttemptView,
+        ClusterView,
+        JobView,
+        JobViews,
+        MemberView,
+        QueueLength,
+        StatsView,
+        StepView,
+    )
+    from zhero._model.views.outboxes import OutboxView
+    from zhero._model.views.outcomes import MemberOutcome, Outcomes
+    from zhero._model.views.problems import Problem
+    from zhero._model.views.queues import QueueView
+    from zhero._model.views.reasons import WaitReason
+    from zhero._model.views.stuck_work import OverdueThreadView, StalledScheduleView
+    from zhero._runtime.executor.backoff import Backoff
+    from zhero._runtime.executor.children.hooks import child_index, on_child_start
+    from zhero._runtime.executor.context import Context, current
+    from zhero._runtime.history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
+    from zhero._system.units import Duration
 else:
     __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
 

@@ -2,6 +2,6 @@
 
 import sys
 
-from .cli.main import main
+from zhero._cli.main import main
 
 sys.exit(main())

@@ -28,7 +28,7 @@ from types import FunctionType, ModuleType
 from typing import Annotated, Any, Unpack, cast
 from urllib.parse import unquote
 
-from .integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("fastapi")
 
@@ -40,13 +40,27 @@ from pydantic import ConfigDict, TypeAdapter
 from starlette.routing import Match
 from starlette.types import Scope
 
-from . import node as nodes
-from .channel import parent_node
-from .cluster.project import find_project
-from .codec.sensitive import OWN_MARKS, RESULT, is_secret_name
-from .concurrency.stop_signals import watch_stop_signals
-from .diagnostics.logger import LOG
-from .errors import (
+from zhero._api.commits.after_commit import ask_or_keep, submit_or_keep
+from zhero._api.hosting.keywords import NodeKeywords
+from zhero._api.hosting.startup import StartupNode
+from zhero._api.node import node as nodes
+from zhero._api.streams.events import EventRequest, Source, output_source, progress_source, respond_asgi
+from zhero._api.streams.progress import FINAL_STATES, RESULT_TIMEOUT_S, find_state, members_of, state_after
+from zhero._api.tasks.decorator import task
+from zhero._api.tasks.enqueue import Prepared, prepare, submit
+from zhero._api.tasks.function_names import function_name
+from zhero._api.tasks.loader import integration_tasks, load
+from zhero._api.tasks.overrides import running_applications
+from zhero._api.tasks.task import Task
+from zhero._api.tasks.template import definition_of
+from zhero._model.codec.sensitive import OWN_MARKS, RESULT, is_secret_name
+from zhero._runtime.channel import parent_node
+from zhero._runtime.discovery.project import find_project
+from zhero._runtime.executor.context import current
+from zhero._runtime.settings.process_kind import is_test_runner
+from zhero._system.concurrency.stop_signals import watch_stop_signals
+from zhero._system.diagnostics.logger import LOG
+from zhero._system.errors import (
     JobFailed,
     JobNotFound,
     NotAccepted,
@@ -56,20 +70,6 @@ from .errors import (
     QueueFull,
     ResultExpired,
 )
-from .hosting.keywords import NodeKeywords
-from .hosting.startup import StartupNode
-from .producer.after_commit import ask_or_keep, submit_or_keep
-from .runtime.execution.context import current
-from .settings.process_kind import is_test_runner
-from .streams.events import EventRequest, Source, output_source, progress_source, respond_asgi
-from .streams.progress import FINAL_STATES, RESULT_TIMEOUT_S, find_state, members_of, state_after
-from .tasks.decorator import task
-from .tasks.enqueue import Prepared, prepare, submit
-from .tasks.function_names import function_name
-from .tasks.loader import integration_tasks, load
-from .tasks.overrides import running_applications
-from .tasks.task import Task
-from .tasks.template import definition_of
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 
@@ -145,7 +145,7 @@ async def _node_of_job() -> Any:
     return current().node or parent_node()
 
 
-cast("Any", _node).__zhero_in_job__ = _node_of_job  # A job has no connection; see `tasks/dependencies.py`.
+cast("Any", _node).__zhero_in_job__ = _node_of_job  # A job has no connection; see `_api/tasks/dependencies.py`.
 
 Node = Annotated[nodes.Node, Depends(_node)]
 """A FastAPI dependency that gives a route the node of the current process.
@@ -223,7 +223,7 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJo
         await submit(node := _node(connection), job, partial(ask_or_keep, node))
 
 
-cast("Any", _background).__zhero_is_background__ = True  # `tasks/dependencies.py` refuses it in a job.
+cast("Any", _background).__zhero_is_background__ = True  # `_api/tasks/dependencies.py` refuses it in a job.
 
 BackgroundTasks = Annotated[_BackgroundJobs, Depends(_background)]
 """A replacement for `fastapi.BackgroundTasks` whose jobs are stored in the cluster and survive a process crash.

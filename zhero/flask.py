@@ -13,30 +13,30 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Unpack, cast
 
-from .integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("flask")
 
 from flask import Flask, Request, Response, current_app, request
 from flask.cli import ScriptInfo
 
-from .channel import Channel, channel_of, parent_node
-from .diagnostics.logger import LOG
-from .errors import NotRunning
-from .hosting.keywords import NodeKeywords
-from .hosting.worker_boot import after_loading, warn_of_late_start
-from .node import Node, declare_server
-from .producer.default import producer_of
-from .runtime.execution.children.flask_setup import note_application
-from .runtime.execution.children.frameworks import Describer
-from .runtime.execution.context import RUNNING
-from .runtime.execution.main_module import is_importing_tasks
-from .runtime.host import refuse_vanishing_disk
-from .runtime.lifecycle import NodeState
-from .streams.events import NO_SUCH_JOB, EventRequest, Source, output_source, progress_source, respond_wsgi
-from .tasks.middleware import MiddlewareLike
-from .tasks.running_nodes import setting_variables
-from .tasks.task import Task
+from zhero._api.hosting.default import producer_of
+from zhero._api.hosting.keywords import NodeKeywords
+from zhero._api.hosting.worker_boot import after_loading, warn_of_late_start
+from zhero._api.node.node import Node, declare_server
+from zhero._api.streams.events import NO_SUCH_JOB, EventRequest, Source, output_source, progress_source, respond_wsgi
+from zhero._api.tasks.middleware import MiddlewareLike
+from zhero._api.tasks.running_nodes import setting_variables
+from zhero._api.tasks.task import Task
+from zhero._runtime.channel import Channel, channel_of, parent_node
+from zhero._runtime.driver.host import refuse_vanishing_disk
+from zhero._runtime.driver.lifecycle import NodeState
+from zhero._runtime.executor.children.flask_setup import note_application
+from zhero._runtime.executor.children.frameworks import Describer
+from zhero._runtime.executor.context import RUNNING
+from zhero._runtime.executor.main_module import is_importing_tasks
+from zhero._system.diagnostics.logger import LOG
+from zhero._system.errors import NotRunning
 
 __all__ = ["Zhero"]
 

@@ -18,7 +18,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from .integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("opentelemetry-api")
 
@@ -28,14 +28,14 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install opentelemetry-api", name=error.name) from error
 
-from ._version import __version__
-from .core.schema.values import Status
-from .errors import JobTimedOut, Signal
-from .runtime.execution.batch_calls import headers_of_items
-from .runtime.execution.batch_results import item_errors
-from .runtime.execution.context import RUNNING, Context, current
-from .runtime.execution.failures import application_frames
-from .tasks.middleware import EnqueueContext, Middleware
+from zhero._api.tasks.middleware import EnqueueContext, Middleware
+from zhero._model.schema.values import Status
+from zhero._runtime.executor.batch_calls import headers_of_items
+from zhero._runtime.executor.batch_results import item_errors
+from zhero._runtime.executor.context import RUNNING, Context, current
+from zhero._runtime.executor.failures import application_frames
+from zhero._system.errors import JobTimedOut, Signal
+from zhero._version import __version__
 
 if TYPE_CHECKING:
     from opentelemetry.util.types import AttributeValue

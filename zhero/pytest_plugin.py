@@ -16,14 +16,14 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
-from .integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("pytest")
 
 import pytest
 
-from .tasks.loader import load
-from .testing import TestNode, redirect_nodes_to
+from zhero._api.tasks.loader import load
+from zhero.testing import TestNode, redirect_nodes_to
 
 Enqueued = Callable[..., list[dict[str, Any]]]
 """The type of the `zhero_enqueued` fixture: a function that returns the arguments of each enqueued job.

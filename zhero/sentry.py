@@ -18,7 +18,7 @@ from collections.abc import Callable, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
-from .integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("sentry-sdk")
 
@@ -29,19 +29,19 @@ try:
 except ImportError as error:
     raise ImportError(f"{error}: pip install sentry-sdk", name=error.name) from error
 
-from .codec.dynamic_schedules import decode_request
-from .core.dynamic_schedules.records import ScheduleRecord
-from .core.schema.stored_as_jobs import SCHEDULE_TASK
-from .core.schema.values import Status
-from .cron.expressions import split_zone
-from .errors import Signal
-from .runtime.execution.batch_calls import headers_of_items
-from .runtime.execution.batch_results import item_errors
-from .runtime.execution.context import RUNNING, Context, RunningJob, current
-from .tasks.middleware import EnqueueContext, Middleware
-from .tasks.template import template_for
-from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
-from .views.redaction import Redactor
+from zhero._api.tasks.middleware import EnqueueContext, Middleware
+from zhero._api.tasks.template import template_for
+from zhero._model.codec.dynamic_schedules import decode_request
+from zhero._model.cron.expressions import split_zone
+from zhero._model.schema.schedule_records import ScheduleRecord
+from zhero._model.schema.stored_as_jobs import SCHEDULE_TASK
+from zhero._model.schema.values import Status
+from zhero._model.views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
+from zhero._model.views.redaction import Redactor
+from zhero._runtime.executor.batch_calls import headers_of_items
+from zhero._runtime.executor.batch_results import item_errors
+from zhero._runtime.executor.context import RUNNING, Context, RunningJob, current
+from zhero._system.errors import Signal
 
 __all__ = ["Sentry"]
 

@@ -23,44 +23,44 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, cast
 
-from .cluster.identity import new_id
-from .cluster.secrets import generate
-from .concurrency.background import call_on_loop
-from .concurrency.blocking import result_of, running_loop
-from .core.limits import DURATION_MAX_MS
-from .core.schema.ids import display_id
-from .core.schema.requests import Answer, AwaitResult, Call, Enqueue, FindJob, ReadMail, SaveCheckpoint
-from .core.schema.stored_as_jobs import MESSAGE_TASK, stores_records
-from .core.schema.timestamps import deadline_after
-from .core.schema.values import Run, TaskSpec
-from .errors import ConfigError, ParamsInvalid, TaskNotFound
-from .exports.contents import no_progress
-from .exports.file_format import read_export
-from .history.arguments import STATUSES
-from .node import Node, substitutes
-from .replay_check import ReplayCheck, ReplayFailure, next_runs
-from .runtime.clock import Clock
-from .runtime.driver import Driver
-from .runtime.execution.application_loop import call_on_application_loop
-from .runtime.execution.caller_thread import CallerThread
-from .runtime.execution.children.frameworks import Describer, describer_of
-from .runtime.execution.children.hooks import call_after_hooks
-from .runtime.execution.context import RUNNING, StepSettings
-from .runtime.execution.django_connections import TestConnections, is_async_test_method, is_in_transaction
-from .runtime.execution.handlers import Handler
-from .runtime.lifecycle import Lifecycle
-from .runtime.node_channel import NodeChannel
-from .tasks.django_backend import django_project
-from .tasks.function_names import function_name
-from .tasks.middleware import MiddlewareLike, enqueue_middleware
-from .tasks.running_nodes import application_nodes, test_nodes
-from .tasks.task import Task
-from .tasks.template import JobTemplate, definition_of, template_for
-from .tasks.times import duration_ms, timeout_s, timestamp_ms
-from .units import Duration
-from .views.events import Event, JobEvent
-from .views.models import JobView
-from .views.outboxes import TASK_PREFIX
+from zhero._api.exports.contents import no_progress
+from zhero._api.exports.file_format import read_export
+from zhero._api.node.node import Node, substitutes
+from zhero._api.replay_check import ReplayCheck, ReplayFailure, next_runs
+from zhero._api.tasks.django_backend import django_project
+from zhero._api.tasks.function_names import function_name
+from zhero._api.tasks.middleware import MiddlewareLike, enqueue_middleware
+from zhero._api.tasks.running_nodes import application_nodes, test_nodes
+from zhero._api.tasks.task import Task
+from zhero._api.tasks.template import JobTemplate, definition_of, template_for
+from zhero._api.tasks.times import duration_ms, timeout_s, timestamp_ms
+from zhero._model.schema.ids import display_id
+from zhero._model.schema.limits import DURATION_MAX_MS
+from zhero._model.schema.requests import Answer, AwaitResult, Call, Enqueue, FindJob, ReadMail, SaveCheckpoint
+from zhero._model.schema.stored_as_jobs import MESSAGE_TASK, stores_records
+from zhero._model.schema.timestamps import deadline_after
+from zhero._model.schema.values import Run, TaskSpec
+from zhero._model.views.events import Event, JobEvent
+from zhero._model.views.models import JobView
+from zhero._model.views.outboxes import TASK_PREFIX
+from zhero._runtime.clock import Clock
+from zhero._runtime.discovery.identity import new_id
+from zhero._runtime.discovery.secrets import generate
+from zhero._runtime.driver.driver import Driver
+from zhero._runtime.driver.lifecycle import Lifecycle
+from zhero._runtime.driver.node_channel import NodeChannel
+from zhero._runtime.executor.application_loop import call_on_application_loop
+from zhero._runtime.executor.caller_thread import CallerThread
+from zhero._runtime.executor.children.frameworks import Describer, describer_of
+from zhero._runtime.executor.children.hooks import call_after_hooks
+from zhero._runtime.executor.context import RUNNING, StepSettings
+from zhero._runtime.executor.django_connections import TestConnections, is_async_test_method, is_in_transaction
+from zhero._runtime.executor.handlers import Handler
+from zhero._runtime.history.arguments import STATUSES
+from zhero._system.concurrency.background import call_on_loop
+from zhero._system.concurrency.blocking import result_of, running_loop
+from zhero._system.errors import ConfigError, ParamsInvalid, TaskNotFound
+from zhero._system.units import Duration
 
 __all__ = ["ReplayFailure", "TestNode", "check_replay", "override_node"]
 
@@ -336,7 +336,7 @@ class TestNode(Node):
         if isinstance(task, Task) and self._find_task(task.name) is None:
             self._add_tasks([task])
         found = self._require_task(template.task)
-        if type(found).__module__.startswith(("zhero.django", "zhero.celery")) or hasattr(
+        if type(found).__module__.startswith("zhero._integrations.") or hasattr(
             definition_of(found).function, "__zhero_parameters__"
         ):
             raise ParamsInvalid(f"stub({task!r}): Django or Celery stores this result: patch what the function calls")

@@ -21,9 +21,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import zhero
+from bench.measure import format_number, machine, machine_line
+from bench.processes import Child, start
 
-from ..measure import format_number, machine, machine_line
-from ..processes import Child, start
 from . import durable, integrations, jobs, operations
 from .rig import SCENARIOS, Rig, until
 from .tasks import TASKS

@@ -6,11 +6,11 @@ import sys
 from functools import partial
 
 import zhero
+from bench.dashboard import fetch
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 from zhero.web import local
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
 
-from ..dashboard import fetch
 from .rig import Rig, scenario
 from .tasks import orders, refuse, ship, ship_in_thread
 

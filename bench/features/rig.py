@@ -9,10 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import zhero
-from zhero.channel import channel_of
-from zhero.core.schema.requests import CountJobs, JobCounts
-
-from ..processes import Child
+from bench.processes import Child
+from zhero._model.schema.requests import CountJobs, JobCounts
+from zhero._runtime.channel import channel_of
 
 IDLE_SHARE = 0.05
 """The share of a core below which the cluster counts as idle."""

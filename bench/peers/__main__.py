@@ -8,7 +8,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..measure import BenchmarkError, machine
+from bench.measure import BenchmarkError, machine
+
 from . import __doc__ as description
 from .deployment import Deployment
 from .environments import ROOT, PeerUnavailable, prepare_environment, versions

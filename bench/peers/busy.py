@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..measure import BenchmarkError
+from bench.measure import BenchmarkError
+
 from .deployment import ANSWER_MAX_S, Deployment
 
 JOB_KINDS = ("plain", "delayed", "unique")

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..measure import BenchmarkError
+from bench.measure import BenchmarkError
+
 from .environments import environment, last_line
 from .marks import Mark, Marks
 from .redis_server import Redis

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..measure import BenchmarkError
+from bench.measure import BenchmarkError
+
 from .deployment import RUN_MAX_S, Deployment, Setup, session_of
 from .marks import Mark
 from .systems import System

@@ -7,7 +7,8 @@ import socket
 import time
 from pathlib import Path
 
-from ..measure import BenchmarkError
+from bench.measure import BenchmarkError
+
 from .environments import last_line
 
 START_MAX_S = 30.0

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ..measure import Summary
+from bench.measure import Summary
+
 from .kill import Outcome
 from .systems import HUEY, ZHERO, System
 from .workloads import NEIGHBOUR, NEIGHBOUR_LOADS, NEIGHBOUR_OF_3, WORKLOADS, Figure, Row

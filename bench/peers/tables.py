@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from ..measure import Summary, format_number, machine_line, percentile
+from bench.measure import Summary, format_number, machine_line, percentile
+
 from .results import BUSY_GOALS, GOALS, Results
 from .systems import ZHERO
 from .workloads import WORKLOADS, Row

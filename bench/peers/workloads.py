@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from ..measure import BenchmarkError, percentile
+from bench.measure import BenchmarkError, percentile
+
 from . import busy
 from .adapters.common import WAIT_S
 from .deployment import Deployment, Setup

@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from . import kills
 from .blackouts import BlackoutResult, run_blackouts

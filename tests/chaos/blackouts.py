@@ -21,7 +21,7 @@ import time
 from dataclasses import dataclass, field
 
 import zhero
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from .rolling import CLIENTS, PAUSE_S, POLL_S, ProcessCluster
 from .run_log import Fault, LogReader, check_logs

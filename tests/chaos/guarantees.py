@@ -31,7 +31,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from . import distribution, kills
 from .supervisor import TrialFailed

@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import zhero
-from zhero.cluster.secrets import generate
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
+from zhero._runtime.discovery.secrets import generate
 
 from .run_log import LogReader, LogWriter, check_logs
 from .supervisor import ROOT, TIMEOUT_S, Timeout, TrialFailed, TrialResult, run_trial, trial_directory

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from .rolling import CLIENTS, POLL_S, ProcessCluster
 from .run_log import Fault, LogReader, check_logs

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from .supervisor import Child, Supervisor, supervise
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 from .run_log import CheckResult, Fault, LogReader, check_logs
 

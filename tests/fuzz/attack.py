@@ -24,13 +24,13 @@ from msgpack import packb, unpackb
 
 import zhero
 from tests.fuzz.frames import HEADER, FrameMutator, golden
-from zhero.channel import channel_of
-from zhero.cluster.directory import parse_endpoint
-from zhero.cluster.secrets import Keyring, keys_of
-from zhero.codec import frames as wire
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import ClusterStatus, GetStatus
+from zhero._model.codec import frames as wire
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.requests import ClusterStatus, GetStatus
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.directory import parse_endpoint
+from zhero._runtime.discovery.secrets import Keyring, keys_of
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
 HELLO = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72)

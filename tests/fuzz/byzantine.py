@@ -19,12 +19,12 @@ from typing import Any
 
 from tests.fuzz.frames import TAG, golden
 from tests.support.engine_cluster import TICK, form_cluster
-from zhero.codec import frames as wire
-from zhero.core.limits import Limits
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import AppendEntries, Frame, Message, SnapshotChunk
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
+from zhero._model.codec import frames as wire
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import AppendEntries, Frame, Message, SnapshotChunk
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue
 
 NUMBERS = (-(2**63), -1, 0, 1, 2, 2**31, 2**48 - 1, 2**48, 2**63 - 1, 2**64 - 1)
 TEXTS = ("", "t", "tick", "all", "x" * 500, "two\nlines", "\x1b[2J")

@@ -9,10 +9,10 @@ import sys
 
 import atheris  # type: ignore[import-not-found]
 
-with atheris.instrument_imports(include=["zhero.codec.frames", "zhero.codec.values"]):
-    from zhero.codec import frames as wire
-    from zhero.codec import values as codec
-from zhero.errors import ParamsInvalid
+with atheris.instrument_imports(include=["zhero._model.codec.frames", "zhero._model.codec.values"]):
+    from zhero._model.codec import frames as wire
+    from zhero._model.codec import values as codec
+from zhero._system.errors import ParamsInvalid
 
 TAG = wire.cluster_tag("garden")
 

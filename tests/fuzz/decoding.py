@@ -24,9 +24,9 @@ from msgpack import packb, unpackb
 
 from tests.fuzz.frames import HEADER, TAG, FrameMutator, golden
 from tests.support.wire_values import FRAMES, JUNK
-from zhero.codec import frames as wire
-from zhero.codec import values as codec
-from zhero.errors import ParamsInvalid
+from zhero._model.codec import frames as wire
+from zhero._model.codec import values as codec
+from zhero._system.errors import ParamsInvalid
 
 SEED = 20_261_124
 MEMORY_CHECK_INTERVAL = 10_000

@@ -20,7 +20,7 @@ from typing import Any
 
 from msgpack import ExtType, Timestamp, packb, unpackb
 
-from zhero.codec import frames as wire
+from zhero._model.codec import frames as wire
 
 GOLDEN = Path(__file__).parents[1] / "unit" / "golden"
 TAG = wire.cluster_tag("garden")

@@ -26,9 +26,9 @@ from typing import Any
 import zhero
 from tests.fuzz.decoding import resident_mib
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.cluster.secrets import generate
-from zhero.core.schema.requests import ClusterStatus, GetStatus
+from zhero._model.schema.requests import ClusterStatus, GetStatus
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.secrets import generate
 
 CLUSTER = "fuzz"
 BATCH = 20

@@ -8,7 +8,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.core.schema.values import JobState
+from zhero._model.schema.values import JobState
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

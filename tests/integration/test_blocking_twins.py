@@ -23,9 +23,9 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import blocking
-from zhero.concurrency.blocking import run_without_loop, sleep
-from zhero.tasks.job_options import JobKeywords
+from zhero._api.tasks.job_options import JobKeywords
+from zhero._runtime.channel import blocking
+from zhero._system.concurrency.blocking import run_without_loop, sleep
 from zhero.testing import TestNode
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]

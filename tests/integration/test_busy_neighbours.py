@@ -16,7 +16,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.cli.main import main
+from zhero._cli.main import main
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

@@ -13,7 +13,7 @@ from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, Worke
 import zhero
 from tests.support.celery_rig import get, shop_in
 from tests.support.waiting import until_sync
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 

@@ -149,7 +149,7 @@ def is_forked_after_init():
 """
     main = """
 import os, shop, time, zhero.celery
-from zhero.runtime.execution.children import pool
+from zhero._runtime.executor.children import pool
 pool.IDLE_TIMEOUT_S = 0
 node = zhero.celery.node(shop.app, data_dir="none", workers=1)
 node.start()

@@ -10,7 +10,7 @@ import pytest
 import zhero
 from tests.support.celery_rig import get
 from tests.support.waiting import until_sync
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 

@@ -17,11 +17,11 @@ import zhero.celery
 from tests.support.celery_rig import get, shop_in
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
-from zhero.celery.schedules import define_schedules
-from zhero.codec.values import encode
-from zhero.core.schema.events import JobFinished
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import Failure, Status
+from zhero._integrations.celery.schedules import define_schedules
+from zhero._model.codec.values import encode
+from zhero._model.schema.events import JobFinished
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import Failure, Status
 from zhero.testing import TestNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]

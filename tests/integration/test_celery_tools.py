@@ -20,8 +20,8 @@ import zhero.celery
 from tests.support.celery_rig import get
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.web_server import TIMEOUT_S, environment
-from zhero.celery import revocation
-from zhero.celery.schedules import define_schedules
+from zhero._integrations.celery import revocation
+from zhero._integrations.celery.schedules import define_schedules
 from zhero.testing import TestNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]

@@ -9,13 +9,13 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.core.schema.requests import DURATION_BUCKETS_MS
+from zhero._model.schema.requests import DURATION_BUCKETS_MS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 
 JOBS = """
 import os, pathlib, threading, time, zhero
-from zhero.system.forks import CAN_FORK
+from zhero._system.os.forks import CAN_FORK
 HERE = pathlib.Path(__file__).parent
 def wait_for(name):
     while not (HERE / name).exists():

@@ -13,7 +13,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.execution.children import growth, pool
+from zhero._runtime.executor.children import growth, pool
 
 pytestmark = [
     pytest.mark.slow,

@@ -18,8 +18,8 @@ import zhero
 from tests.integration import child_tasks as tasks
 from tests.support.processes import is_gone
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.execution.children import pool
-from zhero.system import forks
+from zhero._runtime.executor.children import pool
+from zhero._system.os import forks
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 linux = pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")
@@ -60,7 +60,7 @@ async def test_timeout_raises_in_the_job_which_can_still_succeed(tmp_path: Path,
             await run(tasks.times_out, str(tmp_path), returns)
         # Python underlines the call.
         lines = [line.strip() for line in failed.value.remote_traceback.splitlines() if line.strip(" ~^")]
-        assert lines[-2:] == ["time.sleep(1000)", "zhero.errors.Interrupted: timeout"]
+        assert lines[-2:] == ["time.sleep(1000)", "zhero.Interrupted: timeout"]
     assert (tmp_path / "cleaned").read_text() == "timeout"
     assert (await run(tasks.pids))[0] != before[0]
 

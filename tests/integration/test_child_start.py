@@ -15,13 +15,13 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.execution.children import pool
+from zhero._runtime.executor.children import pool
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 
 JOBS = """
 import os, pathlib, threading, time, zhero
-from zhero.system.forks import CAN_FORK
+from zhero._system.os.forks import CAN_FORK
 HERE = pathlib.Path(__file__).parent
 if os.getpid() != {node}:
     threading.Thread(target=time.sleep, args=[1000], daemon=True).start()  # so that each child imports this file

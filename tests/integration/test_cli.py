@@ -21,8 +21,8 @@ import pytest
 from tests.support.json_lines import read_complete_lines
 from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
-from zhero.cli.main import main
-from zhero.hosting.serving import SIGNAL_MERGE_S
+from zhero._api.hosting.serving import SIGNAL_MERGE_S
+from zhero._cli.main import main
 
 pytestmark = pytest.mark.slow
 
@@ -281,7 +281,7 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     project: Path, zhero: Shell, command: str, succeeded: int
 ) -> None:
     (project / "tasks" / "memory.py").write_text(
-        "from zhero.core.jobs import forgotten, lineage\n\n"
+        "from zhero._core.shard import forgotten, lineage\n\n"
         "lineage.LOGS_MAX_COUNT = 1\nforgotten.among = lambda summary, logs: [*logs]\n"
     )
 

@@ -20,8 +20,8 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.cli.main import main
-from zhero.cli.parser import build_parser
+from zhero._cli.main import main
+from zhero._cli.parser import build_parser
 
 pytestmark = pytest.mark.slow
 

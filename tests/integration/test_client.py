@@ -20,18 +20,17 @@ from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero import __version__
-from zhero.channel import channel_of
-from zhero.client import Client
-from zhero.cluster.directory import Directory, NodeEntry
-from zhero.codec import values as codec
-from zhero.core.engine import Engine
-from zhero.core.limits import Limits
-from zhero.core.schema.effects import Effect, Send, Start
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._api.client.client import Client
+from zhero._api.queries import waiting as waiting_jobs
+from zhero._core.engine.engine import Engine
+from zhero._model.codec import values as codec
+from zhero._model.schema.effects import Effect, Send, Start
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.messages import Frame, Message
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     AbandonRequest,
     Accepted,
     AwaitResult,
@@ -41,9 +40,13 @@ from zhero.core.schema.requests import (
     Hello,
     Leave,
 )
-from zhero.core.schema.selectors import Selector
-from zhero.core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
-from zhero.errors import (
+from zhero._model.schema.selectors import Selector
+from zhero._model.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
+from zhero._runtime.channel import channel_of
+from zhero._runtime.client import channel as client_channel
+from zhero._runtime.discovery.directory import Directory, NodeEntry
+from zhero._runtime.network.transport import Transport
+from zhero._system.errors import (
     AlreadyQueued,
     JobFailed,
     JobNotFound,
@@ -54,9 +57,6 @@ from zhero.errors import (
     TaskInvalid,
     TaskNotFound,
 )
-from zhero.queries import waiting as waiting_jobs
-from zhero.runtime import client_channel
-from zhero.runtime.network.transport import Transport
 
 CLUSTER = "client-test"
 TIMEOUT_S = 10.0

@@ -10,7 +10,7 @@ import pytest
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until
-from zhero.runtime.journal import configured_root
+from zhero._runtime.storage.journal import configured_root
 
 pytestmark = pytest.mark.anyio
 

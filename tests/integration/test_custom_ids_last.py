@@ -9,8 +9,8 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.journal import writer
-from zhero.core.limits import Limits
+from zhero._core.journal import writer
+from zhero._model.schema.limits import Limits
 
 pytestmark = pytest.mark.anyio
 
@@ -34,8 +34,10 @@ async def parent() -> int:
 
 @pytest.fixture(autouse=True)
 def _room_for_three_ids(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.limits.CUSTOM_ID_BYTES", 1 << 50)
-    monkeypatch.setattr("zhero.settings.resolve.Limits", partial(Limits, ids_max_count=3, results_max_count=20))
+    monkeypatch.setattr("zhero._model.schema.limits.CUSTOM_ID_BYTES", 1 << 50)
+    monkeypatch.setattr(
+        "zhero._runtime.settings.resolve.Limits", partial(Limits, ids_max_count=3, results_max_count=20)
+    )
 
 
 async def use_all_ids(node: zhero.Node) -> None:

@@ -12,11 +12,11 @@ import pytest
 from pydantic import SecretStr
 
 import zhero
+from zhero._dashboard.messages import Request
+from zhero._dashboard.metrics import render_metrics
+from zhero._dashboard.site import Dashboard
+from zhero._model.views.outboxes import TASK_PREFIX
 from zhero.testing import TestNode
-from zhero.views.outboxes import TASK_PREFIX
-from zhero.web.messages import Request
-from zhero.web.metrics import render_metrics
-from zhero.web.site import Dashboard
 
 pytestmark = pytest.mark.anyio
 
@@ -106,7 +106,7 @@ async def test_message_is_checked_sent_once_and_logged_without_its_value(
 async def test_jobs_are_counted_by_stage(
     node: TestNode, listed_max_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zhero.queries.stage_counts.LISTED_MAX_COUNT", listed_max_count)
+    monkeypatch.setattr("zhero._api.queries.stage_counts.LISTED_MAX_COUNT", listed_max_count)
     await ask.enqueue()
     await node.enqueue_many(flaky, [{}] * 2)
     await node.enqueue_many(double, [{"number": 1}] * 3, run_in=3_600)

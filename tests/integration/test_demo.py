@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 
 import zhero
+from examples.demo import __main__ as program
+from examples.demo.analysis import analyse_all, list_sources, standard_library
+from examples.demo.processes import DemoNodes
+from examples.demo.run_log import RunLogReader
 from tests.support.processes import children_of, is_gone
 from tests.support.waiting import until_sync
-from zhero.demo import __main__ as program
-from zhero.demo.analysis import analyse_all, list_sources, standard_library
-from zhero.demo.processes import DemoNodes
-from zhero.demo.run_log import RunLogReader
 
 pytestmark = [
     pytest.mark.slow,
@@ -86,7 +86,7 @@ def demo(folder: Path, *argv: str) -> Generator[Demo]:
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         process = subprocess.Popen(
-            [sys.executable, "-m", "zhero.demo", *argv],
+            [sys.executable, "-m", "examples.demo", *argv],
             cwd=PROJECT,
             env={**os.environ, "TMPDIR": str(folder)},
             stdout=subprocess.PIPE,
@@ -145,7 +145,7 @@ def test_demo_displays_node_states_and_progress_in_a_terminal(tmp_path: Path) ->
     master_fd, terminal_fd = pty.openpty()
     try:
         process = subprocess.Popen(
-            [sys.executable, "-m", "zhero.demo", "--limit", "20"],
+            [sys.executable, "-m", "examples.demo", "--limit", "20"],
             cwd=PROJECT,
             env={**os.environ, "TMPDIR": str(tmp_path), "TERM": "xterm", "COLUMNS": "120", "LINES": "40"},
             stdin=subprocess.DEVNULL,
@@ -314,7 +314,7 @@ def test_node_exits_when_its_stdin_closes(tmp_path: Path) -> None:
     arguments = ("web-1", f"test-demo-{os.getpid()}", str(tmp_path / "runtime"), "1")
     (tmp_path / "runtime").mkdir(mode=0o700)
     process = subprocess.Popen(
-        [sys.executable, "-m", "zhero.demo.node", *arguments],
+        [sys.executable, "-m", "examples.demo.node", *arguments],
         cwd=PROJECT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

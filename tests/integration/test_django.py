@@ -112,7 +112,7 @@ print(result.status, result.return_value, result.attempts)
 def test_traceback_of_a_failed_task_begins_in_its_module(project: Path) -> None:
     program = """
 import logging, sys
-from zhero.django.contract import task_finished
+from zhero._integrations.django.contract import task_finished
 logging.basicConfig(stream=sys.stdout)
 task_finished.connect(lambda task_result, **_: print(task_result.errors[0].traceback), weak=False)
 print(ended(tasks.fails.enqueue("no stamp")).errors[0].traceback)
@@ -127,7 +127,7 @@ def test_invalid_arguments_and_backend_options_raise_errors(project: Path) -> No
         project,
         """
 import datetime
-from zhero.django.contract import TaskResultDoesNotExist, task_backends
+from zhero._integrations.django.contract import TaskResultDoesNotExist, task_backends
 from zhero.django import Backend
 def tried(act, *args, **kwargs):
     try:
@@ -158,7 +158,7 @@ def test_receiver_of_the_task_enqueued_signal_can_use_the_database(project: Path
         project,
         """
 from django.db import connection
-from zhero.django.contract import task_enqueued
+from zhero._integrations.django.contract import task_enqueued
 def receiver(sender, task_result, **kwargs):
     with connection.cursor() as cursor:
         cursor.execute("SELECT 7")

@@ -28,7 +28,7 @@ def test_task_options_can_refer_to_the_arguments_of_a_django_task(project):
 @task(unique="customer", sensitive=["card"])
 def charge(customer: Annotated[int, zhero.Limit(running=1)], card):
     raise ValueError(card)
-from zhero.tasks.template import definition_of
+from zhero._api.tasks.template import definition_of
 assert [limit.by for limit in definition_of(hub.tasks["__main__.charge"]).spec.limits] == ["customer"]
 hub.pause_sync("__main__.charge", {"customer": 7})
 first = charge.enqueue(7, "4111-secret")

@@ -458,7 +458,7 @@ def test_timeout_of_an_async_django_task_shows_where_it_waited(tmp_path: Path) -
     write(tmp_path, settings=settings, shop__tasks=NATIVE + DJANGO_TASK + TIMES_OUT)
     done = python(tmp_path, "-c", AFTER_TIMEOUT)
     assert "has not committed" in done.stdout
-    assert "zhero.errors.JobTimedOut Traceback" in done.stdout
+    assert "zhero.JobTimedOut Traceback" in done.stdout
     assert "await asyncio.sleep(600)" in done.stdout
     assert "await asyncio.sleep(600)" in done.stderr
     assert "keeps running" not in done.stderr

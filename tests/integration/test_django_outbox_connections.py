@@ -28,9 +28,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connection, transaction
 from shop import tasks
-from zhero.django.backend import process_for
-from zhero.django.contract import task_backends
-from zhero.outbox.outbox import TableOutbox
+from zhero._integrations.django.backend import process_for
+from zhero._integrations.django.contract import task_backends
+from zhero._integrations.outbox.outbox import TableOutbox
 
 def until(condition):
     deadline = time.monotonic() + 30

@@ -87,7 +87,7 @@ except Exception as error:
     print(error)
 """
     output = run(project, PRELUDE + program)
-    assert "FAILED zhero.errors.JobExpired" in output
+    assert "FAILED zhero.JobExpired" in output
     assert "it is only a placeholder" in output
     assert "queue paused queue=mail " in output
 

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.channel import channel_of
-from zhero.cli.main import main
-from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir, runtime_dirs
+from zhero._cli.main import main
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.directory import Directory, NodeEntry, ensure_runtime_dir, runtime_dirs
 
 pytestmark = pytest.mark.slow
 

@@ -118,7 +118,7 @@ async def test_last_node_starts_no_further_job_while_it_waits(folder: Path, capl
 async def test_run_that_waits_for_a_job_without_a_worker_does_not_block_the_stop(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zhero.core.draining.draining.AFTER_RUNS_MS", 100)
+    monkeypatch.setattr("zhero._core.draining.draining.AFTER_RUNS_MS", 100)
     async with with_short_default(zhero.Node([once, waits_for_another], data_dir=folder / "data")) as node:
         await waits_for_another.enqueue(str(folder))
         await until((folder / "starts").exists)

@@ -24,7 +24,7 @@ from tests.reference_tables import PUBLIC_MODULES
 from tests.support.docstrings import definition_of as find_definition
 from tests.support.docstrings import exports_of, source_of
 from zhero import ConfigError, JobFailed, ParamsInvalid, TaskInvalid
-from zhero.tasks.template import definition_of
+from zhero._api.tasks.template import definition_of
 from zhero.testing import TestNode, check_replay
 
 pytestmark = pytest.mark.anyio
@@ -467,7 +467,7 @@ def public_durations() -> dict[str, str]:
     names = [(find_definition(module, name)[0], name) for module in PUBLIC_MODULES for name in exports_of(module)]
     return {
         place: annotation
-        for module, public_name in (*names, ("zhero.tasks.job_options", "JobKeywords"))
+        for module, public_name in (*names, ("zhero._api.tasks.job_options", "JobKeywords"))
         for statement in ast.parse(source_of(module).read_text(encoding="utf-8")).body
         if getattr(statement, "name", "") == public_name
         for place, name, annotation in annotations_in(statement)

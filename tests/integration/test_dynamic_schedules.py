@@ -18,8 +18,8 @@ import pytest
 
 import zhero
 from tests.support.counts import job_count
-from zhero.errors import JobNotFound, ParamsInvalid, TaskInvalid, TaskNotFound
-from zhero.runtime import driver
+from zhero._runtime.driver import driver
+from zhero._system.errors import JobNotFound, ParamsInvalid, TaskInvalid, TaskNotFound
 from zhero.testing import TestNode
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -17,11 +17,11 @@ from sqlalchemy.orm import Session
 import zhero
 from tests.support.counts import job_count
 from tests.support.waiting import PATIENCE_S, until
-from zhero.channel import channel_of
-from zhero.core.api.admission import Admission
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
+from zhero._api.tasks.job_options import JOB_OPTION_NAMES
+from zhero._core.calls.admission import Admission
+from zhero._runtime.channel import channel_of
 from zhero.sqlalchemy import enqueue_after_commit
-from zhero.tasks.job_options import JOB_OPTION_NAMES
 
 pytestmark = pytest.mark.anyio
 
@@ -380,7 +380,7 @@ def test_first_step_keeps_its_absolute_times_in_the_inbox(tmp_path, monkeypatch)
     for option, flow in flows.items():
         flow.add(bill.options(**{option: datetime.now(UTC) + HOUR}), [1])
     two_hours_later = SimpleNamespace(**{**vars(time), "time_ns": lambda: time.time_ns() + 7_200 * 10**9})
-    monkeypatch.setattr("zhero.runtime.inbox.relay.time", two_hours_later)
+    monkeypatch.setattr("zhero._runtime.storage.inbox.relay.time", two_hours_later)
     try:
         due, expired = (flow.enqueue_sync() for flow in flows.values())
         second.start()

@@ -22,11 +22,11 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.cluster.secrets import generate
-from zhero.producer import session
-from zhero.producer.inbox_writer import InboxWriter
-from zhero.runtime.inbox import reader, relay
-from zhero.system.locks import try_lock
+from zhero._api.client import session
+from zhero._api.commits.inbox_writer import InboxWriter
+from zhero._runtime.discovery.secrets import generate
+from zhero._runtime.storage.inbox import reader, relay
+from zhero._system.os.locks import try_lock
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.slow
@@ -297,7 +297,7 @@ def test_script_does_not_wait_for_the_only_node_while_it_stops(project: Path) ->
         released.wait(2 * TIMEOUT_S)
 
     code = """
-from zhero.producer import session
+from zhero._api.client import session
 session.TIMEOUT_S = 3600
 for _ in range(3):
     zhero.enqueue_sync("where")

@@ -13,9 +13,9 @@ import pytest
 import zhero
 from tests.support.processes import is_gone
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.core.rules.erasures import key_of_tags
-from zhero.core.schema.erasures import EraseJobs, ErasureState
+from zhero._model.rules.erasures import key_of_tags
+from zhero._model.schema.erasures import EraseJobs, ErasureState
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
 ACME = {"tenant": "acme"}

@@ -15,11 +15,11 @@ import zhero
 from tests.support import erasure_app
 from tests.support.markers import files_with
 from tests.support.waiting import PATIENCE_S, until
-from zhero.codec.values import encode
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Enqueue
-from zhero.core.schema.tags import tag_headers
-from zhero.runtime.inbox.files import Inbox
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Enqueue
+from zhero._model.schema.tags import tag_headers
+from zhero._runtime.storage.inbox.files import Inbox
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

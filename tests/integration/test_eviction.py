@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import zhero
-from zhero.core.journal import writer
-from zhero.history.buffer import NOTABLE_LOWEST_BYTES
+from zhero._core.journal import writer
+from zhero._runtime.history.buffer import NOTABLE_LOWEST_BYTES
 
 pytestmark = pytest.mark.anyio
 

@@ -9,8 +9,8 @@ import zhero
 from tests.integration.test_dashboard_api import get, post
 from tests.support.commands import parse
 from tests.support.waiting import PATIENCE_S, until
-from zhero.cli.commands import COMMANDS
-from zhero.cli.exports import run_export_command
+from zhero._cli.commands import COMMANDS
+from zhero._cli.exports import run_export_command
 
 pytestmark = pytest.mark.anyio
 

@@ -19,8 +19,8 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.tasks.loader import load
-from zhero.tasks.template import definition_of
+from zhero._api.tasks.loader import load
+from zhero._api.tasks.template import definition_of
 
 ROOT = Path(__file__).parents[2]
 TASKS = ROOT / "tasks"

@@ -143,7 +143,7 @@ async def test_known_job_has_expired_without_a_history(custom_id: Any) -> None:
 
 
 async def test_history_answers_for_a_custom_id_after_id_ttl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.jobs.result_store.TOMBSTONE_MIN_MS", 1)
+    monkeypatch.setattr("zhero._core.shard.result_store.TOMBSTONE_MIN_MS", 1)
     async with zhero.Node([echo], data_dir=tmp_path, id_ttl=1) as node:
         await finished(node, await echo.options(id="march").enqueue(7))
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import zhero
-from zhero.errors import ParamsInvalid
+from zhero._system.errors import ParamsInvalid
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

@@ -33,9 +33,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 import zhero
 import zhero.fastapi
 from tests.support.waiting import until, until_sync
+from zhero._api.tasks.template import definition_of
 from zhero.fastapi import BackgroundTasks, lifespan
 from zhero.sqlalchemy import Outbox, enqueue_after_commit
-from zhero.tasks.template import definition_of
 from zhero.testing import TestNode, redirect_nodes_to
 
 if TYPE_CHECKING:

@@ -23,10 +23,10 @@ from tests.support.web_server import environment
 pytestmark = pytest.mark.slow
 
 APP = """
-import asyncio, os, pathlib, zhero, zhero.fastapi, zhero.streams.events
+import asyncio, os, pathlib, zhero, zhero.fastapi, zhero._api.streams.events
 from fastapi import FastAPI
 
-zhero.fastapi.WAIT_MAX_S = zhero.streams.events.RESPONSE_MAX_S = float(os.environ["WAIT_MAX_S"])
+zhero.fastapi.WAIT_MAX_S = zhero._api.streams.events.RESPONSE_MAX_S = float(os.environ["WAIT_MAX_S"])
 
 @zhero.task(sensitive=["token"])
 async def export(token: str) -> None:

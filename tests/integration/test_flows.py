@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.core.schema.values import Progress
+from zhero._model.schema.values import Progress
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

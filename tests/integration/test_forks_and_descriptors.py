@@ -21,7 +21,7 @@ import zhero
 from tests.support.counts import job_count
 from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
-from zhero.cluster.directory import parse_endpoint
+from zhero._runtime.discovery.directory import parse_endpoint
 
 pytestmark = pytest.mark.slow
 

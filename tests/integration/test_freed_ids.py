@@ -13,11 +13,11 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.codec.values import encode
-from zhero.core.schema.ids import keyed_id
-from zhero.core.schema.requests import Accepted, Enqueue
-from zhero.queries.broadcasts import member_jobs
+from zhero._api.queries.broadcasts import member_jobs
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import keyed_id
+from zhero._model.schema.requests import Accepted, Enqueue
+from zhero._runtime.channel import channel_of
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

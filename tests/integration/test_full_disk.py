@@ -13,7 +13,7 @@ import pytest
 from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
 from tests.support.volumes import small_volumes
 from tests.support.waiting import until_sync
-from zhero.core.limits import MIB
+from zhero._model.schema.limits import MIB
 
 APPLICATION = """
 import asyncio, os, sys, zhero

@@ -47,7 +47,7 @@ SENDER = """
 from gevent import monkey; monkey.patch_all()
 import os, gevent, pytest, zhero
 from shop import both, double, triple
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
 
 assert both(1) == [2, 3]  # No other greenlet or timer keeps gevent's loop alive.
 calls = [gevent.spawn(both, x) for x in range(30)]
@@ -86,7 +86,7 @@ triple.on(zhero.get_hub()).enqueue_soon(7, "last")
 
 SLOW_THREAD = """
 from gevent import monkey; monkey.patch_all()
-import os, sys, gevent.hub, zhero.producer.session
+import os, sys, gevent.hub, zhero._api.client.session
 from shop import triple
 
 destroy, begun = gevent.hub.Hub.destroy, []
@@ -102,7 +102,7 @@ def destroy_slowly(hub, **options):
 gevent.hub.Hub.destroy = destroy_slowly
 triple.enqueue_sync(1)
 if sys.argv[1] == "idle":
-    zhero.producer.session.IDLE_S = 0.01
+    zhero._api.client.session.IDLE_S = 0.01
     while not begun:
         gevent.sleep(0.01)
 """

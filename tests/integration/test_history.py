@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.history import archive, buffer, recorder
+from zhero._runtime.history import archive, buffer, recorder
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

@@ -14,16 +14,16 @@ import zhero
 from tests.support.erasures import erasure_at
 from tests.support.released import CURRENT, PREVIOUS, Deployment, by_tier
 from tests.support.waiting import PATIENCE_S
-from zhero.channel import channel_of
-from zhero.core.limits import MIB
-from zhero.core.rules.erasures import Erasures, key_of_job
-from zhero.core.schema.ids import JobId, parse_job_id
-from zhero.core.schema.tags import tag_headers
-from zhero.history.counts import DAY_S
-from zhero.history.queries import children_of, search
-from zhero.history.records import Batch, Search, pack_details, unpack_details
-from zhero.history.service import HistoryService
-from zhero.history.store import Store
+from zhero._model.rules.erasures import Erasures, key_of_job
+from zhero._model.schema.ids import JobId, parse_job_id
+from zhero._model.schema.limits import MIB
+from zhero._model.schema.tags import tag_headers
+from zhero._runtime.channel import channel_of
+from zhero._runtime.history.counts import DAY_S
+from zhero._runtime.history.queries import children_of, search
+from zhero._runtime.history.records import Batch, Search, pack_details, unpack_details
+from zhero._runtime.history.service import HistoryService
+from zhero._runtime.history.store import Store
 
 MARKER = "m4rker"
 TAGS = (("tenant", "acme"),)
@@ -42,8 +42,8 @@ async def texts():
     return sorted(job.result for job in await hub.history("note"))
 
 async def search(*tags):
-    from zhero.channel import channel_of
-    from zhero.history import queries, records
+    from zhero._runtime.channel import channel_of
+    from zhero._runtime.history import queries, records
     page = await queries.search(channel_of(hub).ask, records.Search(10), None, tags=tags)
     return [len(page), page.silent]
 

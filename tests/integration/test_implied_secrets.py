@@ -14,8 +14,8 @@ from pydantic import BaseModel, Secret, SecretBytes, SecretStr, field_validator
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import PATIENCE_S, until
-from zhero.web.messages import Request
-from zhero.web.site import Dashboard
+from zhero._dashboard.messages import Request
+from zhero._dashboard.site import Dashboard
 
 pytestmark = pytest.mark.anyio
 

@@ -32,7 +32,7 @@ for name in sys.argv[2:]:
     __import__(name)
 before = set(sys.modules)
 import asyncio, zhero
-from zhero.node import Node
+from zhero._api.node.node import Node
 
 @zhero.task
 async def hello(to: str) -> None: ...
@@ -98,13 +98,20 @@ def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     done = run_after_definitions("assert double(2) == 4; print(*sys.modules)", tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
     packages = {".".join(name.split(".")[:2]) for name in done.stdout.split()}
-    assert not packages & {"zmq", "sqlite3", "zhero.hub", "zhero.history", "zhero.queries", "zhero.producer"}
-    core = {name.split(".")[2] for name in done.stdout.split() if name.startswith("zhero.core.")}
+    assert not packages & {
+        "zmq",
+        "sqlite3",
+        "zhero._api.hub",
+        "zhero._runtime.history",
+        "zhero._api.queries",
+        "zhero._api.client",
+    }
+    core = {name.split(".")[2] for name in done.stdout.split() if name.startswith("zhero._core.")}
     assert core == {"lazy_dataclass", "limits", "rules", "schema"}
 
 
 def modules_of_command(*arguments: str, folder: Path) -> set[str]:
-    program = "import sys; from zhero.cli.main import main; assert main() == 0; print(*sys.modules, file=sys.stderr)"
+    program = "import sys; from zhero._cli.main import main; assert main() == 0; print(*sys.modules, file=sys.stderr)"
     done = subprocess.run(
         [sys.executable, "-c", program, *arguments], cwd=folder, capture_output=True, text=True, timeout=60
     )
@@ -114,8 +121,8 @@ def modules_of_command(*arguments: str, folder: Path) -> set[str]:
 
 def test_help_loads_only_the_parser(tmp_path: Path) -> None:
     loaded = modules_of_command("--help", folder=tmp_path)
-    assert "zhero.cli.parser" in loaded
-    assert not loaded & {"asyncio", "importlib.metadata", "msgpack", "zmq", "zhero.core", "zhero.runtime"}
+    assert "zhero._cli.parser" in loaded
+    assert not loaded & {"asyncio", "importlib.metadata", "msgpack", "zmq", "zhero._core", "zhero._runtime"}
 
 
 def test_status_loads_a_client_and_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,8 +133,11 @@ def test_status_loads_a_client_and_no_node(tmp_path: Path, monkeypatch: pytest.M
         loaded = modules_of_command("status", folder=Path.cwd())
     finally:
         node.stop()
-    assert "zhero.client" in loaded
-    assert loaded & {"zhero.node", "zhero.core.engine", "sqlite3", "zhero.web", "importlib.metadata"} == set()
+    assert "zhero._api.client.client" in loaded
+    assert (
+        loaded & {"zhero._api.node.node", "zhero._core.engine.engine", "sqlite3", "zhero.web", "importlib.metadata"}
+        == set()
+    )
 
 
 def test_import_alone_marks_a_test_run(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.journal.intake_writer import IntakeWriter
+from zhero._runtime.storage.journal.intake_writer import IntakeWriter
 
 pytestmark = pytest.mark.anyio
 

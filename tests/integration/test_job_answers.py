@@ -14,10 +14,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.cli.main import main
-from zhero.queries.stage_counts import count_by_stage
-from zhero.web import screens
+from zhero._api.queries.stage_counts import count_by_stage
+from zhero._cli.main import main
+from zhero._dashboard import screens
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
 

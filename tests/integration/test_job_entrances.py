@@ -12,14 +12,14 @@ import pytest
 import zhero
 from tests.integration.rule_tasks import ALERT, ALERT_BATCH, EDIT, EXECUTORS, FORMS, WORK, arguments, edit, tenant
 from tests.support.waiting import PATIENCE_S, until
-from zhero.channel import channel_of
-from zhero.core.schema.ids import parse_job_id
-from zhero.history import rows
-from zhero.history.queries import find
-from zhero.producer.inbox_writer import InboxWriter
-from zhero.producer.session import close_sessions
-from zhero.runtime.inbox import reader, relay
-from zhero.web.actions import run_action
+from zhero._api.client.session import close_sessions
+from zhero._api.commits.inbox_writer import InboxWriter
+from zhero._dashboard.actions import run_action
+from zhero._model.schema.ids import parse_job_id
+from zhero._runtime.channel import channel_of
+from zhero._runtime.history import rows
+from zhero._runtime.history.queries import find
+from zhero._runtime.storage.inbox import reader, relay
 
 pytestmark = pytest.mark.anyio
 

@@ -17,9 +17,9 @@ import pytest
 import zhero
 from tests.support.released import CURRENT, Deployment
 from tests.support.waiting import until
-from zhero.cli.main import main
-from zhero.web import cluster_screens, screens
-from zhero.web.actions import run_action
+from zhero._cli.main import main
+from zhero._dashboard import cluster_screens, screens
+from zhero._dashboard.actions import run_action
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

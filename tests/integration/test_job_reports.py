@@ -15,7 +15,7 @@ import pytest
 import zhero
 from tests.integration import failing_tasks
 from tests.support.waiting import until
-from zhero.errors import JobFailed
+from zhero._system.errors import JobFailed
 
 pytestmark = pytest.mark.anyio
 

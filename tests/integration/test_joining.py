@@ -15,9 +15,9 @@ import pytest
 import zhero
 from tests.support.ports import free_port, needs_loopback_range
 from tests.support.waiting import until
-from zhero.web.messages import Request
-from zhero.web.metrics import render_metrics
-from zhero.web.site import Dashboard
+from zhero._dashboard.messages import Request
+from zhero._dashboard.metrics import render_metrics
+from zhero._dashboard.site import Dashboard
 
 pytestmark = pytest.mark.slow
 

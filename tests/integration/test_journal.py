@@ -20,7 +20,7 @@ import pytest
 import zhero
 from tests.support.seeds import variants
 from tests.support.waiting import until
-from zhero.channel import channel_of
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import pytest
 import zhero
 from tests.support.large_payloads import CLUSTER, DATA, TIMEOUT_S, joined, new_node, process, read_line, reverse, run
 from tests.support.waiting import until
-from zhero.core.limits import MIB
+from zhero._model.schema.limits import MIB
 
 PRIMARY = """
 import asyncio, random, sys

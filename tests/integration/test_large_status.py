@@ -8,7 +8,7 @@ import pytest
 
 import zhero
 from tests.support.large_payloads import CLUSTER, joined, new_node, run
-from zhero.core.limits import FRAME_MAX_BYTES, NAME_MAX_LENGTH
+from zhero._model.schema.limits import FRAME_MAX_BYTES, NAME_MAX_LENGTH
 
 NODE_COUNT = 6
 

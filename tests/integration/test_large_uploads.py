@@ -11,8 +11,8 @@ import pytest
 
 import zhero
 from tests.support.large_payloads import CLUSTER, DATA, joined, new_node, process, read_line, reverse, run
-from zhero.producer.producer import Producer
-from zhero.settings.resolve import resolve
+from zhero._api.client.producer import Producer
+from zhero._runtime.settings.resolve import resolve
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")]
 

@@ -21,10 +21,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.channel import channel_of
-from zhero.cluster.directory import Directory
-from zhero.runtime.journal.journal import Journal
-from zhero.runtime.network.heartbeat_thread import HeartbeatThread
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.directory import Directory
+from zhero._runtime.network.heartbeat_thread import HeartbeatThread
+from zhero._runtime.storage.journal.journal import Journal
 
 TIMEOUT_S = 20
 

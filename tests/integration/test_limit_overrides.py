@@ -15,11 +15,11 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.cli.main import main
-from zhero.producer.default import producer_of
+from zhero._api.hosting.default import producer_of
+from zhero._cli.main import main
+from zhero._dashboard.messages import Request
+from zhero._dashboard.site import Dashboard
 from zhero.testing import TestNode, override_node
-from zhero.web.messages import Request
-from zhero.web.site import Dashboard
 
 pytestmark = pytest.mark.anyio
 

@@ -19,8 +19,8 @@ import zhero.fastapi
 from tests.support.ports import free_port
 from tests.support.seeds import variants
 from tests.support.waiting import until
-from zhero.core.failover import awaited_journals
-from zhero.runtime import adoption
+from zhero._core.failover import awaited_journals
+from zhero._runtime.driver import adoption
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

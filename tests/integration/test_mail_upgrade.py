@@ -54,7 +54,7 @@ async def is_settled(count):
     return [len(member.tasks) > 1 for member in status.members] == [True] * count and not status.degraded
 
 if NAME == "node" and not zhero.__version__.startswith("0.5"):  # The first calls arrive before the conversion.
-    from zhero.core.api.courier import Courier
+    from zhero._core.calls.courier import Courier
     may_work, start_at = Courier._may_work, time.monotonic() + 1
     Courier._may_work = lambda self: may_work(self) and time.monotonic() > start_at
 

@@ -11,13 +11,13 @@ import pytest
 import zhero
 from tests.integration.test_step_views import Cli, cli, node
 from tests.support.waiting import until_sync
-from zhero.channel import channel_of
-from zhero.core.schema.ids import parse_job_id
-from zhero.core.schema.requests import FindJob
-from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
-from zhero.queries.jobs import look_up
-from zhero.web.actions import run_action
-from zhero.web.screens import SCREENS
+from zhero._api.queries.jobs import look_up
+from zhero._dashboard.actions import run_action
+from zhero._dashboard.screens import SCREENS
+from zhero._model.schema.ids import parse_job_id
+from zhero._model.schema.requests import FindJob
+from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
+from zhero._runtime.channel import channel_of
 
 __all__ = ["cli", "node"]
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.hub import Hub
+from zhero._api.hub import Hub
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0

@@ -21,11 +21,11 @@ import zhero
 from tests.support.ports import free_port
 from tests.support.processes import needs_proc
 from tests.support.waiting import until
-from zhero.cluster.directory import Directory, NodeEntry
-from zhero.cluster.seeds import REFRESH_INTERVAL_S
-from zhero.core.schema.ids import NodeId
-from zhero.runtime import client_channel
-from zhero.views.events import MemberEventKind
+from zhero._model.schema.ids import NodeId
+from zhero._model.views.events import MemberEventKind
+from zhero._runtime.client import channel as client_channel
+from zhero._runtime.discovery.directory import Directory, NodeEntry
+from zhero._runtime.discovery.seeds import REFRESH_INTERVAL_S
 
 pytestmark = pytest.mark.slow
 
@@ -479,7 +479,7 @@ def test_node_that_stops_gracefully_is_reported_as_having_left_the_cluster() -> 
 
 def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        monkeypatch.setattr("zhero.runtime.driver.new_id", lambda prefix: NodeId(bytes(range(16))))
+        monkeypatch.setattr("zhero._runtime.driver.driver.new_id", lambda prefix: NodeId(bytes(range(16))))
         monkeypatch.setenv("ZHERO_SECRET", "one passphrase for both")
         first, second = {"runtime_dir": tmp_path / "first"}, {"runtime_dir": tmp_path / "second"}
         async with zhero.Node([], name="one", **QUICK | first) as one:

@@ -9,8 +9,8 @@ import time
 import pytest
 
 import zhero
+from zhero._dashboard.metrics import render_metrics
 from zhero.testing import TestNode
-from zhero.web.metrics import render_metrics
 
 pytestmark = pytest.mark.anyio
 

@@ -125,7 +125,7 @@ tenant_in_child = zhero.task(name="tenant_in_child", executor="process")(read_te
 @pytest.mark.anyio
 @pytest.mark.parametrize("task", [tenant_in_thread, pytest.param(tenant_in_child, marks=pytest.mark.release)])
 async def test_job_waits_for_a_node_that_sets_its_variables(task: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.tasks.job_context.MISSING_CARRY_RETRY_S", 0.05)
+    monkeypatch.setattr("zhero._api.tasks.job_context.MISSING_CARRY_RETRY_S", 0.05)
     carry = [zhero.Carry(TENANT)]
     async with zhero.Node([task]) as old, zhero.Client(middleware=carry) as client:
         assert await (await client.enqueue(task)).result(TIMEOUT_S) == ("public", {})

@@ -16,7 +16,7 @@ import pytest
 import zhero
 from tests.support.counts import job_count
 from tests.support.waiting import until
-from zhero.runtime.callers import CALLS_PER_ITERATION
+from zhero._runtime.driver.callers import CALLS_PER_ITERATION
 
 NODE_OPTIONS: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
 BRIEF_DRAIN = NODE_OPTIONS | {"drain_timeout": 0.5}

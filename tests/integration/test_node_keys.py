@@ -15,16 +15,16 @@ import zmq
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.cli.main import main
-from zhero.cluster.identity import make_key_file, read_identity
-from zhero.cluster.secrets import Keyring
-from zhero.codec import frames as wire
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import ClusterStatus, GetStatus, Hello
-from zhero.errors import NotReached
+from zhero._cli.main import main
+from zhero._model.codec import frames as wire
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.requests import ClusterStatus, GetStatus, Hello
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.identity import make_key_file, read_identity
+from zhero._runtime.discovery.secrets import Keyring
+from zhero._system.errors import NotReached
 
 CLUSTER = "identity-test"
 TIMEOUT_S = 20.0
@@ -147,10 +147,10 @@ def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
 
 FORGER = """
 import asyncio, dataclasses, sys, zhero
-from zhero.channel import channel_of
-from zhero.codec import frames as wire
-from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.requests import GetStatus
+from zhero._runtime.channel import channel_of
+from zhero._model.codec import frames as wire
+from zhero._model.schema.gossip import Heartbeat
+from zhero._model.schema.requests import GetStatus
 
 victim, real_encode = None, wire.encode
 

@@ -16,11 +16,12 @@ from fastapi.testclient import TestClient
 import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import until
+from zhero._api.client import session
+from zhero._api.node import standby
+from zhero._dashboard.readiness import why_not_ready
+from zhero._runtime.client.channel import ClientChannel
 from zhero.fastapi import lifespan
-from zhero.producer import session, standby
-from zhero.runtime.client_channel import ClientChannel
 from zhero.testing import TestNode
-from zhero.web.readiness import why_not_ready
 
 pytestmark = pytest.mark.anyio
 

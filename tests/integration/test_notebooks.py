@@ -112,7 +112,7 @@ def test_cell_may_block_unless_a_node_or_client_runs_on_its_loop(run_cells: RunC
 async with zhero.{}() as hub:
     try:
         hub.status_sync()
-    except zhero.errors.NotRunning:
+    except zhero.NotRunning:
         print("refused")
 """
     printed = run_cells(

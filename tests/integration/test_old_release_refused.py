@@ -16,7 +16,7 @@ import pytest
 import zhero
 from tests.support.released import by_tier, released_zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.errors import NotReached, NotRunning
+from zhero._system.errors import NotReached, NotRunning
 
 pytestmark = pytest.mark.anyio
 

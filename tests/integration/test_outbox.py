@@ -19,16 +19,16 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import zhero
 from tests.support.databases import running_database
 from tests.support.waiting import until, until_sync
-from zhero.cli.main import main
-from zhero.core.schema.requests import IN_DOUBT
-from zhero.outbox import outbox as table_outbox
-from zhero.outbox import rows
-from zhero.producer.session import close_sessions
-from zhero.queries import outboxes
+from zhero._api.client.session import close_sessions
+from zhero._api.queries import outboxes
+from zhero._api.tasks.running_nodes import outbox_tasks
+from zhero._cli.main import main
+from zhero._dashboard.metrics import render_metrics
+from zhero._integrations.outbox import outbox as table_outbox
+from zhero._integrations.outbox import rows
+from zhero._model.schema.requests import IN_DOUBT
 from zhero.sqlalchemy import Outbox
-from zhero.tasks.running_nodes import outbox_tasks
 from zhero.testing import TestNode
-from zhero.web.metrics import render_metrics
 
 TENANT = contextvars.ContextVar("tenant", default="none")
 runs = []
@@ -341,7 +341,7 @@ def test_row_in_doubt_is_marked_for_every_later_relay(outbox, engine, transactio
 
     outbox_tasks.clear()
     with running() as node:
-        monkeypatch.setattr(zhero.channel.channel_of(node), "ask_soon", refuse)
+        monkeypatch.setattr(zhero._runtime.channel.channel_of(node), "ask_soon", refuse)
         node.set_tasks([outbox.task])
         until_sync(lambda: len(marks) > 1)
     assert marks[:2] == [False, True]

@@ -21,11 +21,11 @@ from tests.support.databases import running_database
 from tests.support.pgbouncer import CONNECT_ARGS, running_pgbouncer
 from tests.support.waiting import until, until_sync
 from tests.support.web_server import TIMEOUT_S, environment
-from zhero.outbox import outbox as table_outbox
-from zhero.outbox import rows, statement_thread, table
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
+from zhero._api.tasks.running_nodes import outbox_tasks
+from zhero._integrations.outbox import outbox as table_outbox
+from zhero._integrations.outbox import rows, statement_thread, table
 from zhero.sqlalchemy import Outbox
-from zhero.tasks.running_nodes import outbox_tasks
 
 pytestmark = pytest.mark.anyio
 

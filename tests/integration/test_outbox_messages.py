@@ -13,16 +13,16 @@ from tests.integration.test_outbox import column, engine, execute, outbox, runni
 from tests.support.databases import running_database
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
-from zhero.channel import channel_of
-from zhero.codec.encodings import WireInvalid
-from zhero.outbox import rows
-from zhero.outbox.messages import pack_message, unpack_message
-from zhero.outbox.outbox import TableOutbox
-from zhero.outbox.table import RowKey, Table
-from zhero.queries import outboxed_jobs
-from zhero.runtime.inbox.record import unpack_record
+from zhero._api.queries import outboxed_jobs
+from zhero._api.steps.sending import Sending, deliver
+from zhero._integrations.outbox import rows
+from zhero._integrations.outbox.messages import pack_message, unpack_message
+from zhero._integrations.outbox.outbox import TableOutbox
+from zhero._integrations.outbox.table import RowKey, Table
+from zhero._model.codec.encodings import WireInvalid
+from zhero._runtime.channel import channel_of
+from zhero._runtime.storage.inbox.record import unpack_record
 from zhero.sqlalchemy import Outbox
-from zhero.steps.sending import Sending, deliver
 from zhero.testing import TestNode
 
 __all__ = ["engine", "outbox", "short_intervals", "transaction"]
@@ -211,7 +211,7 @@ def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):
 UPGRADED_APPLICATION = """
 import sys, sqlalchemy as sa, zhero
 from sqlalchemy.orm import Session
-from zhero.outbox.outbox import TableOutbox
+from zhero._integrations.outbox.outbox import TableOutbox
 from zhero.sqlalchemy import Outbox
 
 engine, metadata = sa.create_engine("sqlite:///shop.db?timeout=60"), sa.MetaData()

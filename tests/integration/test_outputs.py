@@ -22,7 +22,7 @@ from sentry_sdk.transport import Transport
 
 import zhero
 import zhero.web
-from zhero.cli.main import main
+from zhero._cli.main import main
 from zhero.opentelemetry import Tracing
 from zhero.sentry import Sentry
 

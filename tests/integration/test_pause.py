@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.errors import ParamsInvalid, TaskNotFound
+from zhero._system.errors import ParamsInvalid, TaskNotFound
 
 CLUSTER = "pause-test"
 

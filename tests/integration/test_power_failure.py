@@ -11,7 +11,7 @@ import pytest
 import zhero
 from tests.support.power_failure import SyncedDisk
 from tests.support.waiting import until
-from zhero.runtime.journal import intake_writer, journal
+from zhero._runtime.storage.journal import intake_writer, journal
 
 pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 

@@ -23,16 +23,16 @@ import pytest
 import zhero
 from tests.support.ports import needs_loopback_range
 from tests.support.waiting import until
-from zhero.cli.main import main
-from zhero.cli.top import top
-from zhero.codec import values as codec
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Enqueue
-from zhero.queries.problems import INBOX_STUCK_AFTER_S
-from zhero.runtime.inbox.files import Inbox
-from zhero.runtime.journal import orphans
-from zhero.web.messages import Request, Response
-from zhero.web.site import Dashboard
+from zhero._api.queries.problems import INBOX_STUCK_AFTER_S
+from zhero._cli.main import main
+from zhero._cli.top import top
+from zhero._dashboard.messages import Request, Response
+from zhero._dashboard.site import Dashboard
+from zhero._model.codec import values as codec
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Enqueue
+from zhero._runtime.storage.inbox.files import Inbox
+from zhero._runtime.storage.journal import orphans
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -256,8 +256,8 @@ async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture
 
 
 async def test_held_jobs_are_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.jobs.lineage.LOGS_MAX_COUNT", 1)  # so that the cluster cannot vouch for a journal
-    monkeypatch.setattr("zhero.core.jobs.forgotten.among", lambda summary, logs: [*logs])
+    monkeypatch.setattr("zhero._core.shard.lineage.LOGS_MAX_COUNT", 1)  # so that the cluster cannot vouch for a journal
+    monkeypatch.setattr("zhero._core.shard.forgotten.among", lambda summary, logs: [*logs])
     async with zhero.Node([mail], data_dir="old", workers=0) as old:
         await old.enqueue(mail)
     async with zhero.Node([mail], data_dir="new") as node:

@@ -19,12 +19,12 @@ import pytest
 
 from tests.support.processes import is_gone
 from tests.support.waiting import until, until_sync
-from zhero.codec.values import decode, encode
-from zhero.core.schema.ids import JobId, format_job_id
-from zhero.core.schema.values import Disposition, Header, Run, RunReport, Status
-from zhero.runtime.execution.backoff import Backoff
-from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Handler, TaskSource
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.ids import JobId, format_job_id
+from zhero._model.schema.values import Disposition, Header, Run, RunReport, Status
+from zhero._runtime.executor.backoff import Backoff
+from zhero._runtime.executor.executor import Executor
+from zhero._runtime.executor.handlers import Handler, TaskSource
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
 
@@ -34,7 +34,7 @@ MODULE = """
 import asyncio, os, re, signal, subprocess, sys, time
 from pathlib import Path
 
-import zhero.errors
+import zhero
 from zhero import current
 
 
@@ -65,15 +65,15 @@ def fails():
 
 
 def retries():
-    raise zhero.errors.Retry("soon", run_in=2)
+    raise zhero.Retry("soon", run_in=2)
 
 
 def snoozes():
-    raise zhero.errors.Snooze(run_in=3)
+    raise zhero.Snooze(run_in=3)
 
 
 def discards():
-    raise zhero.errors.Discard("never")
+    raise zhero.Discard("never")
 
 
 def exits_kindly():
@@ -524,12 +524,12 @@ def test_creating_process_pools_repeatedly_leaks_no_threads_or_descriptors(modul
 
 PARENT = """
 import asyncio, logging, random, sys
-from zhero.codec.values import encode
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import Header, Run
-from zhero.runtime.execution.backoff import Backoff
-from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Handler, TaskSource
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import Header, Run
+from zhero._runtime.executor.backoff import Backoff
+from zhero._runtime.executor.executor import Executor
+from zhero._runtime.executor.handlers import Handler, TaskSource
 
 async def main(module, function, *files):
     source = TaskSource(None, module, function, "task")

@@ -18,15 +18,15 @@ from tests.support.machines import boot
 from tests.support.released import PREVIOUS, released_zhero
 from tests.support.waiting import until, until_history_exists
 from tests.support.web_server import environment
-from zhero.cli.main import main
-from zhero.errors import DataDirLocked
-from zhero.producer.inbox_writer import InboxWriter
-from zhero.queries.problems import find_stranded_jobs
-from zhero.runtime import adoption
-from zhero.runtime.journal.data_dir import DataDir, unlocked_slots
-from zhero.runtime.moves import moved_roots
-from zhero.settings.resolve import resolve
-from zhero.views.problems import Problem, find_problems
+from zhero._api.commits.inbox_writer import InboxWriter
+from zhero._api.queries.problems import find_stranded_jobs
+from zhero._cli.main import main
+from zhero._model.views.problems import Problem, find_problems
+from zhero._runtime.driver import adoption
+from zhero._runtime.settings.resolve import resolve
+from zhero._runtime.storage.journal.data_dir import DataDir, unlocked_slots
+from zhero._runtime.storage.moves import moved_roots
+from zhero._system.errors import DataDirLocked
 
 pytestmark = pytest.mark.anyio
 
@@ -43,7 +43,7 @@ remind.options(run_in=3600).enqueue_sync()
 
 HOLDER = """
 import pathlib, sys
-from zhero.runtime.journal.data_dir import DataDir
+from zhero._runtime.storage.journal.data_dir import DataDir
 locked = DataDir(pathlib.Path(sys.argv[1]))
 print("locked", flush=True)
 sys.stdin.read()
@@ -172,7 +172,7 @@ async def test_previous_release_shares_a_directory_that_has_an_anchor(shop: Path
 @pytest.mark.slow
 async def test_node_never_takes_its_own_journal_for_an_orphan(shop: Path, monkeypatch, caplog) -> None:
     scans: list[Path] = []
-    monkeypatch.setattr("zhero.runtime.journal.data_dir.try_lock", lambda _: True)
+    monkeypatch.setattr("zhero._runtime.storage.journal.data_dir.try_lock", lambda _: True)
     monkeypatch.setattr(adoption, "SCAN_INTERVAL_S", 0.05)
     monkeypatch.setattr(adoption, "unlocked_slots", lambda root: scans.append(root) or unlocked_slots(root))
     caplog.set_level("INFO", "zhero")

@@ -8,7 +8,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.limits import PROFILES
+from zhero._model.schema.limits import PROFILES
 
 pytestmark = pytest.mark.anyio
 

@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session
 
 import zhero
 from tests.support.waiting import until, until_sync
-from zhero.core.schema.requests import STOPPED_IN_DOUBT, Refusal, Refused
+from zhero._api.client.session import close_sessions
+from zhero._model.schema.requests import STOPPED_IN_DOUBT, Refusal, Refused
+from zhero._runtime.driver.node_channel import NodeChannel
+from zhero._runtime.storage.inbox import reader
 from zhero.fastapi import BackgroundTasks, lifespan
-from zhero.producer.session import close_sessions
-from zhero.runtime.inbox import reader
-from zhero.runtime.node_channel import NodeChannel
 from zhero.sqlalchemy import enqueue_after_commit
 
 pytestmark = pytest.mark.anyio

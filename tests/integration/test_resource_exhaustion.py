@@ -18,12 +18,12 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.cluster.directory import parse_endpoint
-from zhero.cluster.secrets import generate
-from zhero.core.schema.requests import ClusterStatus, GetStatus
-from zhero.runtime.network.authenticator import UNAUTHENTICATED_MAX_COUNT
-from zhero.runtime.network.sockets import BACKLOG
+from zhero._model.schema.requests import ClusterStatus, GetStatus
+from zhero._runtime.channel import channel_of
+from zhero._runtime.discovery.directory import parse_endpoint
+from zhero._runtime.discovery.secrets import generate
+from zhero._runtime.network.authenticator import UNAUTHENTICATED_MAX_COUNT
+from zhero._runtime.network.sockets import BACKLOG
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ FLOOD_TIMEOUT_S = 100.0
 SEND_PARTS = """
 import sys, zmq
 
-from zhero.cluster.secrets import Keyring, keys_of
+from zhero._runtime.discovery.secrets import Keyring, keys_of
 
 secret, cluster, endpoint, size, count = *sys.argv[1:4], *map(int, sys.argv[4:])
 context = zmq.Context()

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
-from zhero.channel import channel_of
+from zhero._runtime.channel import channel_of
 from zhero.testing import TestNode
 
 START = datetime(2026, 1, 5, 0, 0, 30, tzinfo=UTC)

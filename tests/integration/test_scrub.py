@@ -14,8 +14,8 @@ import zhero
 from tests.support.markers import files_with
 from tests.support.power_failure import SyncedDisk
 from tests.support.waiting import PATIENCE_S, until
-from zhero.core.rules.erasures import Erasures
-from zhero.runtime.journal.journal import Journal
+from zhero._model.rules.erasures import Erasures
+from zhero._runtime.storage.journal.journal import Journal
 
 pytestmark = pytest.mark.anyio
 
@@ -117,7 +117,7 @@ async def all_are_unknown(node: zhero.Node, jobs: list[zhero.Job]) -> bool:
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 async def test_power_failure_during_a_scrub_loses_no_job_and_after_it_restores_no_bytes(tmp_path, monkeypatch):
     root, accepted, moments = tmp_path / "data", [], []
-    monkeypatch.setattr("zhero.core.journal.scrub.PART_BYTES", 1)
+    monkeypatch.setattr("zhero._core.journal.scrub.PART_BYTES", 1)
 
     def cut_power_after(method):
         def call(journal, *arguments):

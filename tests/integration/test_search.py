@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.errors import ParamsInvalid
-from zhero.queries import failures
+from zhero._api.queries import failures
+from zhero._system.errors import ParamsInvalid
 
 pytestmark = pytest.mark.anyio
 

@@ -23,16 +23,16 @@ import zhero
 from tests.support.counts import job_count
 from tests.support.ports import free_port
 from tests.support.waiting import until
-from zhero.cluster.directory import parse_endpoint
-from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
-from zhero.codec import frames as wire
-from zhero.codec import values as codec
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import ClientRequest, Enqueue, Hello, Leave
-from zhero.errors import NotReached
-from zhero.runtime.network.sockets import new_context
+from zhero._model.codec import frames as wire
+from zhero._model.codec import values as codec
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.requests import ClientRequest, Enqueue, Hello, Leave
+from zhero._runtime.discovery.directory import parse_endpoint
+from zhero._runtime.discovery.secrets import KEY_FILE, Keyring, generate, keys_of
+from zhero._runtime.network.sockets import new_context
+from zhero._system.errors import NotReached
 
 pytestmark = pytest.mark.slow
 

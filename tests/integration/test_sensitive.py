@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.cli.main import main
+from zhero._cli.main import main
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from typing import Annotated
 import pytest
 
 import zhero
+from zhero._dashboard.actions import run_action
 from zhero.testing import TestNode
-from zhero.web.actions import run_action
 
 
 def test_dashboard_resumes_the_pause_of_a_hidden_key() -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.seeds import variants
 from tests.support.waiting import until_sync
-from zhero.hosting.serving import SIGNAL_MERGE_S
+from zhero._api.hosting.serving import SIGNAL_MERGE_S
 
 pytestmark = pytest.mark.slow
 

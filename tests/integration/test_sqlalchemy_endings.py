@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import zhero
-from zhero.channel import channel_of
+from zhero._runtime.channel import channel_of
 from zhero.sqlalchemy import enqueue_after_commit
 from zhero.testing import TestNode
 

@@ -11,9 +11,9 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.core.schema.requests import ClusterStatus, GetStatus
-from zhero.views import stuck_work
+from zhero._model.schema.requests import ClusterStatus, GetStatus
+from zhero._model.views import stuck_work
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
 every_kind = pytest.mark.parametrize("kind", ["interval", "dynamic"])

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import zhero
-from zhero.cluster import seeds
-from zhero.cluster.directory import NodeEntry
-from zhero.cluster.discovery import LocalDiscovery
-from zhero.core.schema.ids import NodeId
+from zhero._model.schema.ids import NodeId
+from zhero._runtime.discovery import seeds
+from zhero._runtime.discovery.directory import NodeEntry
+from zhero._runtime.discovery.discovery import LocalDiscovery
 
 PATIENCE_S = 30.0
 LONG_S = 10 * PATIENCE_S

@@ -17,12 +17,12 @@ import pytest
 import zhero
 from tests.support.counts import job_count
 from tests.support.waiting import until_sync
-from zhero.cli.main import main
-from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
+from zhero._cli.main import main
+from zhero._dashboard.actions import run_action
+from zhero._dashboard.metrics import render_metrics
+from zhero._dashboard.screens import SCREENS
+from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
 from zhero.testing import TestNode
-from zhero.web.actions import run_action
-from zhero.web.metrics import render_metrics
-from zhero.web.screens import SCREENS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 

@@ -14,10 +14,10 @@ import pytest
 import zhero
 from tests.support.streams import Page, values_of
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.node_channel import NodeChannel
+from zhero._dashboard.messages import Request
+from zhero._dashboard.site import Dashboard
+from zhero._runtime.driver.node_channel import NodeChannel
 from zhero.testing import TestNode
-from zhero.web.messages import Request
-from zhero.web.site import Dashboard
 
 pytestmark = pytest.mark.anyio
 
@@ -571,7 +571,7 @@ async def test_parts_above_the_limit_are_dropped_and_the_job_succeeds():
 
 
 async def test_number_of_parts_is_limited(monkeypatch):
-    monkeypatch.setattr("zhero.runtime.execution.output.OUTPUT_MAX_COUNT", 3)
+    monkeypatch.setattr("zhero._runtime.executor.output.OUTPUT_MAX_COUNT", 3)
     async with TestNode([speak]):
         with pytest.raises(zhero.OutputTruncated):
             await (page := Page((await speak.enqueue([1, 2, 3, 4])).stream())).end()

@@ -12,10 +12,10 @@ import pytest
 import zhero
 from tests.support.streams import Page
 from tests.support.waiting import PATIENCE_S, until
-from zhero.core.schema.requests import AwaitResult, JobResult
-from zhero.core.schema.values import Outcome, Status
-from zhero.runtime.node_channel import NodeChannel
-from zhero.streams.snapshot import current_parts
+from zhero._api.streams.snapshot import current_parts
+from zhero._model.schema.requests import AwaitResult, JobResult
+from zhero._model.schema.values import Outcome, Status
+from zhero._runtime.driver.node_channel import NodeChannel
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

@@ -11,8 +11,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
-from zhero.core.schema.requests import AwaitResult
-from zhero.runtime.mailbox import Mailbox
+from zhero._model.schema.requests import AwaitResult
+from zhero._runtime.driver.mailbox import Mailbox
 from zhero.testing import TestNode
 
 HOUR = 3600

@@ -10,9 +10,9 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.ports.executor import ExecutorPort
-from zhero.runtime.driver import Driver
-from zhero.runtime.execution import clearance, prefetch, slots, thread_outcomes
+from zhero._core.engine.ports.executor import ExecutorPort
+from zhero._runtime.driver.driver import Driver
+from zhero._runtime.executor import clearance, prefetch, slots, thread_outcomes
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 20

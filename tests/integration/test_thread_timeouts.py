@@ -11,10 +11,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.cli.main import main
-from zhero.core.schema.selectors import Selector
-from zhero.queries import waiting
+from zhero._api.queries import waiting
+from zhero._cli.main import main
+from zhero._model.schema.selectors import Selector
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0

@@ -20,8 +20,8 @@ import pytest
 
 import zhero
 from tests.support.fake_hub import enqueue_all
-from zhero.tasks.enqueue import prepare_texts, submit
-from zhero.tasks.template import JobTemplate
+from zhero._api.tasks.enqueue import prepare_texts, submit
+from zhero._api.tasks.template import JobTemplate
 
 TIMEOUT_S = 30
 

@@ -10,8 +10,8 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.channel import channel_of
-from zhero.runtime import client_channel
+from zhero._runtime.channel import channel_of
+from zhero._runtime.client import channel as client_channel
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 RELEASE = pytest.mark.release
@@ -19,9 +19,9 @@ RELEASE = pytest.mark.release
 MEMBER = """
 import os, sys, threading, time, zhero
 from pathlib import Path
-from zhero.core.api.enqueue_calls import EnqueueCalls
-from zhero.core.api.replies import Replies
-from zhero.core.schema.requests import Accepted
+from zhero._core.calls.enqueue_calls import EnqueueCalls
+from zhero._core.calls.replies import Replies
+from zhero._model.schema.requests import Accepted
 
 moment, folder = sys.argv[1:]
 enqueue, send = EnqueueCalls.enqueue, Replies.send

@@ -11,9 +11,9 @@ import pytest
 import zhero
 from tests.support.ports import free_port
 from tests.support.web_server import environment
-from zhero.cluster import mounts
-from zhero.node import declare_server
-from zhero.runtime import host
+from zhero._api.node.node import declare_server
+from zhero._runtime.discovery import mounts
+from zhero._runtime.driver import host
 
 pytestmark = pytest.mark.anyio
 

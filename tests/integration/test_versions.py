@@ -13,14 +13,14 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.errors import NotReached
+from zhero._system.errors import NotReached
 
 pytestmark = pytest.mark.slow
 
 CLUSTER = "versions-test"
 TIMEOUT_S = 30.0
 EXTRA_FIELDS_PATCH = """
-from zhero.codec import encodings, records
+from zhero._model.codec import encodings, records
 
 # Imitate a later build of this protocol version: each record has two more fields, and each table one more column.
 # Encoders are compiled on first use. Discard those that were compiled during the import.
@@ -38,10 +38,10 @@ def table_with_more(*args):
 encodings._field_getter, encodings.table = rows_with_more, table_with_more
 """
 NEXT_VERSION_PATCH = """
-import zhero.codec.frames
+import zhero._model.codec.frames
 
-zhero.codec.frames.VERSION = 2
-zhero.codec.frames._HEADER = b"zh" + bytes([2])
+zhero._model.codec.frames.VERSION = 2
+zhero._model.codec.frames._HEADER = b"zh" + bytes([2])
 """
 NODE_PROGRAM = """
 import asyncio, logging, sys

@@ -11,8 +11,8 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.errors import ParamsInvalid
-from zhero.views.reasons import WaitReason
+from zhero._model.views.reasons import WaitReason
+from zhero._system.errors import ParamsInvalid
 
 CLUSTER = "wait-reasons"
 OPTIONS: dict[str, Any] = {"cluster": CLUSTER, "profile": "fast", "data_dir": "none", "drain_timeout": 0.1}

@@ -8,12 +8,12 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.schema.requests import ClientRequest
-from zhero.producer import standby
-from zhero.runtime import client_channel
-from zhero.runtime.driver import Driver
-from zhero.runtime.network.connection import ClientConnection
-from zhero.web.readiness import why_not_ready
+from zhero._api.node import standby
+from zhero._dashboard.readiness import why_not_ready
+from zhero._model.schema.requests import ClientRequest
+from zhero._runtime.client import channel as client_channel
+from zhero._runtime.driver.driver import Driver
+from zhero._runtime.network.connection import ClientConnection
 
 pytestmark = pytest.mark.anyio
 

@@ -15,11 +15,11 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.channel import channel_of
-from zhero.cli.main import main
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.selectors import Selector
-from zhero.queries import bulk, waiting
+from zhero._api.queries import bulk, waiting
+from zhero._cli.main import main
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.selectors import Selector
+from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
 

@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 import zhero
 from tests.support.memory_app import approval, quick
 from tests.support.steps import DAY
-from zhero.runtime.execution import memory_waits
+from zhero._runtime.executor import memory_waits
 from zhero.sqlalchemy import enqueue_after_commit
 from zhero.testing import TestNode
 

@@ -11,7 +11,7 @@ from contextvars import copy_context
 import pytest
 
 import zhero
-from zhero.tasks.enqueue import prepare, submit_sync
+from zhero._api.tasks.enqueue import prepare, submit_sync
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 20

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
-from zhero.errors import JobNotFound
+from zhero._system.errors import JobNotFound
 
 CLUSTER = "workflow-view"
 

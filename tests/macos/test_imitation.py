@@ -14,7 +14,7 @@ TEST = """
 import os, subprocess, sys
 
 def test_child():
-    program = "from zhero.system import forks; import os; print(forks.CAN_FORK, os.path.exists('/proc/self'))"
+    program = "from zhero._system.os import forks; import os; print(forks.CAN_FORK, os.path.exists('/proc/self'))"
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "False"]
     assert not os.path.exists("/proc/self") and not hasattr(os, "sched_getaffinity")
 """

@@ -13,31 +13,31 @@ from typing import Any
 
 import pytest
 
-from zhero.core.api.admission import Admission
-from zhero.core.api.job_calls import JobCalls
-from zhero.core.dispatch.primary.dispatcher import Dispatcher
-from zhero.core.dispatch.primary.fanout import FanOut
-from zhero.core.dispatch.schedules.scheduler import Scheduler
-from zhero.core.dispatch.waiters import Waiters
-from zhero.core.dispatch.worker.acceptance import Acceptance
-from zhero.core.failover.stall import Stall
-from zhero.core.jobs.apply import HANDLERS
-from zhero.core.jobs.queue import JobQueue
-from zhero.core.jobs.ready import ReadyQueue
-from zhero.core.jobs.result_store import ResultStore
-from zhero.core.jobs.schedules import ScheduleTable
-from zhero.core.jobs.shard import Shard
-from zhero.core.membership.detector import FailureDetector
-from zhero.core.membership.joining import Joining
-from zhero.core.membership.link import Link
-from zhero.core.membership.swim import Swim
-from zhero.core.replication.primary import ShardLog
-from zhero.core.schema.entries import Assigned, Done, FailedJobRemoved, MarkedFailed, Put, ScheduleSet
-from zhero.core.schema.events import DeathCause
-from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import Accepted, ActionResult
-from zhero.core.schema.values import SUCCEEDED
+from zhero._core.calls.admission import Admission
+from zhero._core.calls.job_calls import JobCalls
+from zhero._core.dispatch.primary.dispatcher import Dispatcher
+from zhero._core.dispatch.primary.fanout import FanOut
+from zhero._core.dispatch.schedules.scheduler import Scheduler
+from zhero._core.dispatch.waiters import Waiters
+from zhero._core.dispatch.worker.acceptance import Acceptance
+from zhero._core.failover.stall import Stall
+from zhero._core.membership.detector import FailureDetector
+from zhero._core.membership.joining import Joining
+from zhero._core.membership.link import Link
+from zhero._core.membership.swim import Swim
+from zhero._core.replication.primary import ShardLog
+from zhero._core.shard.apply import HANDLERS
+from zhero._core.shard.queue import JobQueue
+from zhero._core.shard.ready import ReadyQueue
+from zhero._core.shard.result_store import ResultStore
+from zhero._core.shard.schedules import ScheduleTable
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Assigned, Done, FailedJobRemoved, MarkedFailed, Put, ScheduleSet
+from zhero._model.schema.events import DeathCause
+from zhero._model.schema.members import MemberState, MemberUpdate, ProbeResult
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.requests import Accepted, ActionResult
+from zhero._model.schema.values import SUCCEEDED
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from zhero.sim.environment.routes import NetworkQuality
-from zhero.sim.features import MAIL_FEATURES, Feature
-from zhero.sim.profiles import create_simulation
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.workload import SimOptions
+from tests.sim.environment.routes import NetworkQuality
+from tests.sim.features import MAIL_FEATURES, Feature
+from tests.sim.profiles import create_simulation
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.workload import SimOptions
 
 SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""

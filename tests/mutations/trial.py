@@ -36,8 +36,8 @@ def main(name: str, scenario: str, first: int, last: int) -> None:
 
         METHODS[name](pytest.MonkeyPatch())
     # Import zhero only now, because a line mutation cannot change a module that is already imported.
-    from zhero.errors import Bug
-    from zhero.sim.trace import InvariantViolation
+    from tests.sim.trace import InvariantViolation
+    from zhero._system.errors import Bug
 
     from .scenarios import create
 

@@ -18,9 +18,9 @@ from random import Random
 
 import pytest
 
-from zhero.core.limits import PROFILES
+from tests.chaos.supervisor import trial_directory
+from zhero._model.schema.limits import PROFILES
 
-from ..chaos.supervisor import trial_directory
 from .cluster import Cluster
 from .lab import Lab, why_unavailable
 from .oracle import check, check_majority, summary, unfinished

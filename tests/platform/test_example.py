@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from zhero.units import parse_size
+from zhero._system.units import parse_size
 
 from .example import MANIFESTS, WORKDIR
 from .rig import manifests, pods

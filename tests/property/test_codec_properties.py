@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
-from zhero.codec.values import decode, encode
-from zhero.errors import ParamsInvalid
+from zhero._model.codec.values import decode, encode
+from zhero._system.errors import ParamsInvalid
 
 # --- strategies ---------------------------------------------------------------------------------------------------
 

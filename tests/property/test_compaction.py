@@ -16,14 +16,14 @@ from hypothesis.stateful import rule
 
 from tests.support.examples import search_settings
 from tests.support.job_machine import LIMITS, JobMachine, comparable_state
-from zhero.core.jobs.apply.moves import import_chunk
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_schedules
-from zhero.core.journal import compaction
-from zhero.core.journal.compaction import Compaction
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Entry
-from zhero.core.schema.journal import JournalChunk, merge_chunks
+from zhero._core.journal import compaction
+from zhero._core.journal.compaction import Compaction
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.apply.moves import import_chunk
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_schedules
+from zhero._model.schema.entries import Entry
+from zhero._model.schema.journal import JournalChunk, merge_chunks
 
 pytestmark = pytest.mark.release
 

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
-from zhero.codec.dynamic_schedules import decode_request, encode_record
-from zhero.codec.values import encode
-from zhero.core.dynamic_schedules.records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
-from zhero.core.dynamic_schedules.rules import advance, align_cursor, apply_request, merge_records, new_record
+from zhero._core.shard.schedule_rules import advance, align_cursor, apply_request, merge_records, new_record
+from zhero._model.codec.dynamic_schedules import decode_request, encode_record
+from zhero._model.codec.values import encode
+from zhero._model.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 
 Step = tuple[Action | None, ScheduleDefinition, int]
 """An action or None for a run, the definition for "set", and the owner's clock, which may jump in both directions."""

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
 from tests.support.shard_logs import DUE_MS, HEADER, merged, new_log
-from zhero.core.jobs.aliases import unpack_aliases
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.constraints import UniqueKey
-from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.aliases import unpack_aliases
+from zhero._model.schema.constraints import UniqueKey
+from zhero._model.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import SUCCEEDED, JobState, Outcome, Status
 
 JOBS = [JobId(number) for number in range(1, 4)]
 KINDS = ["enqueue", "replace", "checkpoint", "retry", "finish", "cancel", "transfer", "resubmit", "alias", "supersede"]

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from tests.support.engine_cluster import T, form_cluster
 from tests.support.examples import search_settings
 from tests.support.limits import max_concurrency, params_for
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Leave, PauseJobs
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, Leave, PauseJobs
+from zhero._model.schema.values import TaskSpec
 
 TASKS = ("left", "right")
 RUN_MS = 30

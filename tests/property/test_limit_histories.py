@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
 from tests.support.shard_logs import merged, new_log
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.constraints import LimitHistory, LimitPause
-from zhero.core.schema.entries import Imported
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.versions import Version
+from zhero._core.replication.log import ShardLog
+from zhero._model.schema.constraints import LimitHistory, LimitPause
+from zhero._model.schema.entries import Imported
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.versions import Version
 
 small = st.integers(0, 2)
 pauses = st.builds(

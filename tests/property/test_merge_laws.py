@@ -12,20 +12,20 @@ from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
 from tests.support.shard_logs import DUE_MS, HEADER, new_log
-from zhero.core.failover import shard_merge
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.failover.workers import requeue_jobs_of
-from zhero.core.jobs.lineage import log_id_of
-from zhero.core.jobs.snapshot import export_all, export_lineage, export_schedules
-from zhero.core.jobs.transitions import TRANSITIONS
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema import entries as e
-from zhero.core.schema.ids import JobId, NodeId, keyed_id
-from zhero.core.schema.mail import Letter, LetterKind
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
+from zhero._core.failover import shard_merge
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.failover.workers import requeue_jobs_of
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.lineage import log_id_of
+from zhero._core.shard.snapshot import export_all, export_lineage, export_schedules
+from zhero._core.shard.transitions import TRANSITIONS
+from zhero._model.schema import entries as e
+from zhero._model.schema.ids import JobId, NodeId, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.mail import Letter, LetterKind
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.values import SUCCEEDED, JobState, Outcome, Status
 
 JOB = JobId(1)
 WORKER = Incarnation(NodeId(b"w" * 16), 1, 0)

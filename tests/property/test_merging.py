@@ -19,20 +19,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
-from zhero.core.codec import NO_CODEC
-from zhero.core.dispatch.occurrences import drop_superseded
-from zhero.core.dispatch.primary.dispositions import Dispositions
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.failover.reconcile import merge
-from zhero.core.failover.workers import requeue_jobs_of
-from zhero.core.jobs.apply.moves import import_chunk
-from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_jobs, export_results, export_schedules
-from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import (
+from zhero._core.dispatch.occurrences import drop_superseded
+from zhero._core.dispatch.primary.dispositions import Dispositions
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.failover.reconcile import merge
+from zhero._core.failover.workers import requeue_jobs_of
+from zhero._core.membership.member_list import MemberList
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.apply.moves import import_chunk
+from zhero._core.shard.result_store import TOMBSTONE_MIN_MS
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_all, export_jobs, export_results, export_schedules
+from zhero._model.rules.codec import NO_CODEC
+from zhero._model.schema.entries import (
     Assigned,
     BroadcastStarted,
     CancelRequested,
@@ -49,13 +48,14 @@ from zhero.core.schema.entries import (
     ScheduleSet,
     Unassigned,
 )
-from zhero.core.schema.ids import NO_JOB, JobId, NodeId, occurrence_id
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, ShardId
-from zhero.core.schema.records import BroadcastState, Chunk
-from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+from zhero._model.schema.ids import NO_JOB, JobId, NodeId, occurrence_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, ShardId
+from zhero._model.schema.records import BroadcastState, Chunk
+from zhero._model.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 
 if TYPE_CHECKING:
-    from zhero.core.dispatch.waiters import Waiters
+    from zhero._core.dispatch.waiters import Waiters
 
 LIMITS = Limits(backups=0)
 A, B, C = (Incarnation(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b", b"c"))

@@ -20,8 +20,8 @@ import pytest
 import zhero
 from tests.support.seeds import seeds_by_tier
 from tests.support.steps import DAY, job_task
-from zhero.runtime.execution import memory_waits
-from zhero.steps.state import RunState
+from zhero._api.steps.state import RunState
+from zhero._runtime.executor import memory_waits
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio

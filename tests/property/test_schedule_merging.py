@@ -8,18 +8,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
-from zhero.core.failover.reconcile import merge
-from zhero.core.failover.schedule_merge import merge_schedules
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_schedules
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import PrimaryRejoined, ScheduleSet, ScheduleStopped
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.records import ScheduleState
-from zhero.core.schema.schedules import CRON_FREQUENCY_MS, TIMESTAMP_NUMBER_MIN
-from zhero.core.schema.versions import Version
+from zhero._core.failover.reconcile import merge
+from zhero._core.failover.schedule_merge import merge_schedules
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_all, export_schedules
+from zhero._model.schema.entries import PrimaryRejoined, ScheduleSet, ScheduleStopped
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.records import ScheduleState
+from zhero._model.schema.schedules import CRON_FREQUENCY_MS, TIMESTAMP_NUMBER_MIN
+from zhero._model.schema.versions import Version
 
 A, B = (Incarnation(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b"))
 DEFINITIONS = [(100, False, ""), (100, True, ""), (5_000, False, ""), *[(CRON_FREQUENCY_MS, False, c) for c in "xy"]]

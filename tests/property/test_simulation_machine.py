@@ -10,8 +10,12 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, multiple, precondition, rule
 
-from zhero.core.schema.ids import JobId, keyed_id
-from zhero.core.schema.requests import (
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import ENQUEUED_TASKS, PERIODIC_TASKS
+from tests.sim.trace import InvariantViolation
+from zhero._model.schema.ids import JobId, keyed_id
+from zhero._model.schema.requests import (
     Accepted,
     AwaitResult,
     Call,
@@ -26,10 +30,6 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import ENQUEUED_TASKS, PERIODIC_TASKS
-from zhero.sim.trace import InvariantViolation
 
 pytestmark = pytest.mark.slow
 

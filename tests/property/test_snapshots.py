@@ -17,13 +17,13 @@ from hypothesis.stateful import rule
 
 from tests.support.examples import search_settings
 from tests.support.job_machine import LIMITS, JobMachine, comparable_state
-from zhero.core.jobs.apply.moves import import_chunk
-from zhero.core.jobs.copy_on_write import Snapshot
-from zhero.core.jobs.shard import Shard
-from zhero.core.replication.log import ShardLog
-from zhero.core.rules.validation import is_valid_chunk
-from zhero.core.schema.entries import Entry
-from zhero.core.schema.records import Chunk
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.apply.moves import import_chunk
+from zhero._core.shard.copy_on_write import Snapshot
+from zhero._core.shard.shard import Shard
+from zhero._model.rules.validation import is_valid_chunk
+from zhero._model.schema.entries import Entry
+from zhero._model.schema.records import Chunk
 
 pytestmark = pytest.mark.release
 

@@ -7,11 +7,11 @@ from itertools import combinations_with_replacement, permutations
 import pytest
 
 from tests.support.shard_logs import merged, new_log
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Assigned, Done, Put, Replaced, StepCompleted
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import Header, JobState, Outcome, Status
-from zhero.core.schema.workflows import NEVER_MS, StepSpec
+from zhero._core.replication.log import ShardLog
+from zhero._model.schema.entries import Assigned, Done, Put, Replaced, StepCompleted
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import Header, JobState, Outcome, Status
+from zhero._model.schema.workflows import NEVER_MS, StepSpec
 
 JOB = JobId(2)
 HEADER = Header("t", result_ttl_ms=0, step=StepSpec(JobId(1), 2, (1,)))

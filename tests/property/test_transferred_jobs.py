@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
 from tests.support.shard_logs import HEADER
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.jobs import transferred
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_lineage, export_schedules
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Done, Moved, Put, TransferStarted
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.values import Outcome, Status
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard import transferred
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_all, export_lineage, export_schedules
+from zhero._model.schema.entries import Done, Moved, Put, TransferStarted
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.values import Outcome, Status
 
 STEPS = ("put", "put", "finish", "transfer", "transfer", "fork", "fork", "merge")
 NUMBER = st.integers(0, 7)

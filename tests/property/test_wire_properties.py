@@ -9,12 +9,12 @@ from msgpack import packb, unpackb
 
 from tests.support.examples import search_settings
 from tests.support.wire_values import FRAMES, JUNK, values
-from zhero.codec import frames as wire
-from zhero.codec.type_ids import TYPE_IDS
-from zhero.core.schema.entries import Entry
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import AppendEntries, Frame
-from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
+from zhero._model.codec import frames as wire
+from zhero._model.codec.type_ids import TYPE_IDS
+from zhero._model.schema.entries import Entry
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import AppendEntries, Frame
+from zhero._model.schema.requests import Answer, Call, ClientRequest, ClientResponse
 
 TAG = wire.cluster_tag("garden")
 HEADER = b"zh\x01"

@@ -6,13 +6,13 @@ from collections import Counter
 
 import pytest
 
-from zhero.core.membership.member_list import MemberList
-from zhero.core.schema.entries import HoldEnded
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import PERIODIC_TASKS, SimTask
-from zhero.sim.trace import InvariantViolation
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import PERIODIC_TASKS, SimTask
+from tests.sim.trace import InvariantViolation
+from zhero._core.membership.member_list import MemberList
+from zhero._model.schema.entries import HoldEnded
+from zhero._model.schema.values import TaskSpec
 
 pytestmark = pytest.mark.release
 

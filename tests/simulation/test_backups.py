@@ -1,7 +1,7 @@
 """An operator exports a simulated cluster under load and faults, and imports the export into the same cluster.
 
-The operator runs the real code of `zhero/exports/`. The export must have every job that outlasts it. The import must
-bring back no job that has finished since, which the cluster checkers would report as a second run.
+The operator runs the real code of `zhero/_api/exports/`. The export must have every job that outlasts it. The import
+must bring back no job that has finished since, which the cluster checkers would report as a second run.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from contextlib import suppress
 
 import pytest
 
-from zhero.core.api import exports
-from zhero.core.jobs.shard import Shard
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Answer, Call
-from zhero.errors import NotReached, QueueFull
-from zhero.exports import requests, restore
-from zhero.exports.contents import Contents, no_progress
-from zhero.exports.file_format import export_lines, parse_export
-from zhero.exports.from_cluster import contents_of_cluster
-from zhero.sim.processes.address import SimAddress
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.trace import InvariantViolation
+from tests.sim.processes.address import SimAddress
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.trace import InvariantViolation
+from zhero._api.exports import requests, restore
+from zhero._api.exports.contents import Contents, no_progress
+from zhero._api.exports.file_format import export_lines, parse_export
+from zhero._api.exports.from_cluster import contents_of_cluster
+from zhero._core.calls import exports
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Answer, Call
+from zhero._system.errors import NotReached, QueueFull
 
 pytestmark = pytest.mark.release
 
@@ -121,6 +121,6 @@ def test_export_that_lacks_jobs_is_detected(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_import_that_brings_back_finished_jobs_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.exports.restore._ClusterContents.has_had", lambda cluster, job: False)
+    monkeypatch.setattr("zhero._api.exports.restore._ClusterContents.has_had", lambda cluster, job: False)
     with pytest.raises(InvariantViolation, match=r"P[29]"):
         run_calm_seeds()

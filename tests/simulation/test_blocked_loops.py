@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.mutations.scenarios import BLOCKED_LOOPS
-from zhero.sim.simulation import Simulation
+from tests.sim.simulation import Simulation
 
 pytestmark = pytest.mark.release
 

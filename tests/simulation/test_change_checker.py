@@ -8,12 +8,31 @@ from typing import Any
 
 import pytest
 
+from tests.sim.environment.calendar import next_cron_time
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
-from zhero.codec.dynamic_schedules import request_call
-from zhero.codec.values import encode
-from zhero.core.dynamic_schedules import rules as schedule_rules
-from zhero.core.dynamic_schedules.records import (
+from zhero._core.dispatch.schedules.dynamic_scheduler import DynamicScheduler
+from zhero._core.engine.engine import Engine
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard import schedule_rules
+from zhero._core.shard.lineage import Lineage
+from zhero._core.shard.shard import Shard
+from zhero._model.codec.dynamic_schedules import request_call
+from zhero._model.codec.values import encode
+from zhero._model.schema.entries import CheckpointSaved, Done, Due, Entry, Moved, Put, Replaced, ScheduleStopped
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.messages import AppendEntries, Frame
+from zhero._model.schema.requests import (
+    Call,
+    CancelJob,
+    Enqueue,
+    StopTask,
+)
+from zhero._model.schema.schedule_records import (
     Action,
     ScheduleDefinition,
     SchedulePause,
@@ -21,27 +40,8 @@ from zhero.core.dynamic_schedules.records import (
     ScheduleRequest,
     Timing,
 )
-from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
-from zhero.core.engine import Engine
-from zhero.core.jobs.lineage import Lineage
-from zhero.core.jobs.shard import Shard
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import CheckpointSaved, Done, Due, Entry, Moved, Put, Replaced, ScheduleStopped
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import AppendEntries, Frame
-from zhero.core.schema.requests import (
-    Call,
-    CancelJob,
-    Enqueue,
-    StopTask,
-)
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.core.schema.versions import NO_VERSION
-from zhero.sim.environment.calendar import next_cron_time
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero._model.schema.values import JobState, TaskSpec
+from zhero._model.schema.versions import NO_VERSION
 
 SECOND_US = 1_000_000
 TASKS = (

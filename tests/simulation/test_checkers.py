@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.jobs.queue import JobQueue
-from zhero.sim.simulation import Simulation
-from zhero.sim.trace import InvariantViolation
-
-from ..mutations.lines import OutdatedMutation
-from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, PAUSE_MUTATION, scenario_of, wrap
-from ..mutations.scenarios import ROUGH, SCENARIOS
-from ..mutations.trial import reject_outdated_mutation
+from tests.mutations.lines import OutdatedMutation
+from tests.mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, PAUSE_MUTATION, scenario_of, wrap
+from tests.mutations.scenarios import ROUGH, SCENARIOS
+from tests.mutations.trial import reject_outdated_mutation
+from tests.sim.simulation import Simulation
+from tests.sim.trace import InvariantViolation
+from zhero._core.shard.queue import JobQueue
 
 pytestmark = pytest.mark.release
 

@@ -4,12 +4,12 @@ from random import Random
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.script_clients import ScriptClient
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import Accepted, Refusal
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Accepted, Refusal
+from zhero._model.schema.values import TaskSpec
 
 A, B, C = "web-1", "web-2", "web-3"
 PLAIN = SimTask(TaskSpec("plain", result_ttl_ms=0), run_ms=(1, 1))
@@ -140,5 +140,5 @@ def test_small_cluster_serves_its_clients_through_a_deploy_and_a_lost_host():
 @pytest.mark.timeout(1200)
 def test_60_members_serve_1000_clients_through_a_deploy_and_a_lost_host(monkeypatch):
     # The usual bound detects nodes that never become idle, in simulations with far fewer restarts.
-    monkeypatch.setattr("zhero.sim.processes.node.STEPS_MAX_COUNT", 1_500_000)
+    monkeypatch.setattr("tests.sim.processes.node.STEPS_MAX_COUNT", 1_500_000)
     assert deploy_and_lose_a_host(30, 1000) > 1000

@@ -13,13 +13,20 @@ from typing import Any
 
 import pytest
 
+from tests.sim.environment.routes import NetworkQuality
+from tests.sim.processes.executor import SimExecutor
+from tests.sim.processes.node import SimNode
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
 from tests.support.patching import Patch, wrap
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.engine import Engine
-from zhero.core.ports.executor import ExecutorPort
-from zhero.core.schema.effects import Caller, Effect, Reply, Start
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import (
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.engine.engine import Engine
+from zhero._core.engine.ports.executor import ExecutorPort
+from zhero._model.schema.effects import Caller, Effect, Reply, Start
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     Answer,
@@ -30,14 +37,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
-from zhero.sim.environment.routes import NetworkQuality
-from zhero.sim.processes.executor import SimExecutor
-from zhero.sim.processes.node import SimNode
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero._model.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 
 SEEDS_MAX = 20
 """The number of seeds within which each bug must be detected."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._core.replication.roles import Role
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import TaskSpec
 
 SLOW = SimTask(TaskSpec("slow"), run_ms=(5_000, 5_000))
 

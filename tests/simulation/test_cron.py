@@ -7,12 +7,12 @@ from functools import cache
 
 import pytest
 
+from tests.sim.__main__ import main
+from tests.sim.environment.calendar import next_cron_time
+from tests.sim.runner import SeedResult, run_seed
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.__main__ import main
-from zhero.sim.environment.calendar import next_cron_time
-from zhero.sim.runner import SeedResult, run_seed
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import TaskSpec
 
 SEEDS = range(40)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.entries import CheckpointSaved
-from zhero.core.schema.requests import ActionResult, SaveCheckpoint
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.entries import CheckpointSaved
+from zhero._model.schema.requests import ActionResult, SaveCheckpoint
+from zhero._model.schema.values import JobState, TaskSpec
 
 EXPORT = SimTask(TaskSpec("export"), run_ms=(20_000, 20_000))
 
@@ -44,7 +44,7 @@ def test_older_copy_does_not_undo_the_checkpoint_of_a_held_job(
     marks_max_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A lineage lists only the first jobs of a damaged journal, and can evict them later.
-    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", marks_max_count)
+    monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", marks_max_count)
     merge_damaged_copy_with_older_one()
 
 

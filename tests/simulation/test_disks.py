@@ -8,18 +8,18 @@ from random import Random
 
 import pytest
 
+from tests.sim.coverage import DISK_SITUATIONS
+from tests.sim.environment.disk import SimDisk, SimJournalThread
+from tests.sim.failed import FAILED_SEEDS
+from tests.sim.runner import SeedResult, SeedSummary, run_seed
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.trace import InvariantViolation
 from tests.support.seeds import seeds_by_tier
-from zhero.core.journal.writer import JournalWriter
-from zhero.core.schema.effects import Persist
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.journal import ClusterMetadata, DiskFault
-from zhero.sim.coverage import DISK_SITUATIONS
-from zhero.sim.environment.disk import SimDisk, SimJournalThread
-from zhero.sim.failed import FAILED_SEEDS
-from zhero.sim.runner import SeedResult, SeedSummary, run_seed
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.trace import InvariantViolation
+from zhero._core.journal.writer import JournalWriter
+from zhero._model.schema.effects import Persist
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.journal import ClusterMetadata, DiskFault
 
 SEEDS = range(13)
 REGRESSION_SEEDS = FAILED_SEEDS["all"][:9]

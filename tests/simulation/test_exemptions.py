@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.__main__ import main
+from tests.sim.checkers.cluster import ClusterChecker
+from tests.sim.checkers.copies import jobs_in_memory
+from tests.sim.checkers.job_history import JobHistory
+from tests.sim.coverage import count_exemption
+from tests.sim.runner import SeedResult, SeedSummary
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import ENQUEUED_TASKS, SimTask
+from tests.sim.trace import InvariantViolation, TraceStep
 from tests.support.scripts import Script
-from zhero.core.ports.disk import DiskPort
-from zhero.core.schema.journal import JournalContents
-from zhero.core.schema.messages import DropReplica, Frame
-from zhero.core.schema.requests import Accepted, Enqueue
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.__main__ import main
-from zhero.sim.checkers.cluster import ClusterChecker
-from zhero.sim.checkers.copies import jobs_in_memory
-from zhero.sim.checkers.job_history import JobHistory
-from zhero.sim.coverage import count_exemption
-from zhero.sim.runner import SeedResult, SeedSummary
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import ENQUEUED_TASKS, SimTask
-from zhero.sim.trace import InvariantViolation, TraceStep
+from zhero._core.engine.ports.disk import DiskPort
+from zhero._model.schema.journal import JournalContents
+from zhero._model.schema.messages import DropReplica, Frame
+from zhero._model.schema.requests import Accepted, Enqueue
+from zhero._model.schema.values import TaskSpec
 
 SECOND_US = 1_000_000
 

@@ -8,16 +8,18 @@ from random import Random
 
 import pytest
 
+from tests.sim.runner import run_seed
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
 from tests.support.seeds import variants
-from zhero.codec.values import encode
-from zhero.core.jobs import lineage
-from zhero.core.limits import Limits
-from zhero.core.replication import handed_off
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.replication import handed_off
+from zhero._core.shard import lineage
+from zhero._model.codec.values import encode
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     CancelJob,
@@ -26,9 +28,7 @@ from zhero.core.schema.requests import (
     Leave,
     RetryFailedJob,
 )
-from zhero.core.schema.values import FailureHandler, JobState, Outcome, Run, RunReport, Status, TaskSpec
-from zhero.sim.runner import run_seed
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import FailureHandler, JobState, Outcome, Run, RunReport, Status, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(20_000, 20_000))

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
-from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, RetryFailedJob
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._core.replication.roles import Role
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import ActionResult, RetryFailedJob
+from zhero._model.schema.values import TaskSpec
 
 TICK = SimTask(TaskSpec("tick", frequency_ms=200), run_ms=(10, 10))
 

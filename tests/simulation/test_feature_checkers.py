@@ -8,27 +8,27 @@ from typing import Any
 
 import pytest
 
+from tests.sim.checkers.dynamic_schedules import parse_request
+from tests.sim.features import Feature
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import PERIODIC_TASKS
+from tests.sim.trace import InvariantViolation
 from tests.support.patching import Patch, wrap
-from zhero.codec.dynamic_schedules import request_call
-from zhero.core.dynamic_schedules.scheduler import DynamicScheduler
-from zhero.core.engine import Engine
-from zhero.core.jobs.erased import Matcher
-from zhero.core.jobs.lineage import Lineage
-from zhero.core.journal.writer import JournalWriter
-from zhero.core.ports.process import ProcessPort
-from zhero.core.replication.log import ShardLog
-from zhero.core.rules.erasures import Erasures
-from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.effects import Effect, Reply
-from zhero.core.schema.overrides import SetLimit
-from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.checkers.dynamic_schedules import parse_request
-from zhero.sim.features import Feature
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import PERIODIC_TASKS
-from zhero.sim.trace import InvariantViolation
+from zhero._core.dispatch.schedules.dynamic_scheduler import DynamicScheduler
+from zhero._core.engine.engine import Engine
+from zhero._core.engine.ports.process import ProcessPort
+from zhero._core.journal.writer import JournalWriter
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.erased import Matcher
+from zhero._core.shard.lineage import Lineage
+from zhero._model.codec.dynamic_schedules import request_call
+from zhero._model.rules.erasures import Erasures
+from zhero._model.schema.constraints import UniqueRule
+from zhero._model.schema.effects import Effect, Reply
+from zhero._model.schema.overrides import SetLimit
+from zhero._model.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
+from zhero._model.schema.values import JobState, TaskSpec
 
 pytestmark = pytest.mark.release
 

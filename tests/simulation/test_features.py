@@ -6,14 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+from tests.sim.__main__ import main
+from tests.sim.faults.absences import ABSENCES_MS
+from tests.sim.features import ALL_FEATURES
+from tests.sim.profiles import create_simulation
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
 from tests.support.seeds import seeds_by_tier
-from zhero.core.limits import Limits
-from zhero.sim.__main__ import main
-from zhero.sim.faults.absences import ABSENCES_MS
-from zhero.sim.features import ALL_FEATURES
-from zhero.sim.profiles import create_simulation
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
+from zhero._model.schema.limits import Limits
 
 
 def test_seeds_use_every_feature_without_a_flag() -> None:

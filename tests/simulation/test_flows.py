@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.sim.__main__ import main
-from zhero.sim.runner import run_seed
-from zhero.sim.simulation import DiskMode
+from tests.sim.__main__ import main
+from tests.sim.runner import run_seed
+from tests.sim.simulation import DiskMode
 
 pytestmark = pytest.mark.release
 

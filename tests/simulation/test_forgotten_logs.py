@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.flows import FLOW, step
 from tests.support.scripts import Script
-from zhero.core.failover.context import FailoverContext
-from zhero.core.jobs import lineage
-from zhero.core.limits import Limits
-from zhero.core.replication import handed_off
-from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, FindJob
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._core.failover.context import FailoverContext
+from zhero._core.replication import handed_off
+from zhero._core.shard import lineage
+from zhero._model.schema.ids import JobId, step_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue, FindJob
+from zhero._model.schema.values import JobState, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(2_000, 2_000))

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, Enqueue
+from zhero._model.schema.values import TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 

@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import variants
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
-from zhero.core.schema.values import Disposition, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue
+from zhero._model.schema.values import Disposition, TaskSpec
 
 WORK = SimTask(TaskSpec("work"), run_ms=(20, 200))
 NAMES = ["n1", "n2", "n3", "n4", "n5"]

@@ -12,37 +12,41 @@ from typing import Any
 
 import pytest
 
+from tests.sim.checkers.membership import find_disagreement
+from tests.sim.coverage import exemptions_in
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
 from tests.simulation.test_forgotten_logs import return_with_finished_workflow
 from tests.support.flows import FLOW, step
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
-from zhero.codec.values import encode
-from zhero.core.api.admission import Admission
-from zhero.core.dispatch.workflows.runner import WorkflowRunner
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.engine import Engine
-from zhero.core.failover import hold_rules, workers
-from zhero.core.failover.hold import Hold
-from zhero.core.failover.reconcile import _ChunkMerge
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.jobs import lineage
-from zhero.core.jobs.limiter import Limiter
-from zhero.core.jobs.queue import JobQueue
-from zhero.core.limits import Limits
-from zhero.core.ports.disk import DiskPort
-from zhero.core.readiness import Readiness
-from zhero.core.replication.log import ShardLog
-from zhero.core.rounds import Rounds
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.effects import Effect, Reply, Start
-from zhero.core.schema.entries import Entry, HoldEnded, Put, Replaced
-from zhero.core.schema.events import ProcessPaused
-from zhero.core.schema.ids import JobId, child_key, is_child_key, keyed_id
-from zhero.core.schema.mail import Letter, LetterKind
-from zhero.core.schema.members import MemberState
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.requests import (
+from zhero._core.calls.admission import Admission
+from zhero._core.dispatch.workflows.runner import WorkflowRunner
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.engine.engine import Engine
+from zhero._core.engine.ports.disk import DiskPort
+from zhero._core.engine.rounds import Rounds
+from zhero._core.failover import hold_rules, workers
+from zhero._core.failover.hold import Hold
+from zhero._core.failover.reconcile import _ChunkMerge
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.replication.log import ShardLog
+from zhero._core.replication.readiness import Readiness
+from zhero._core.shard import lineage
+from zhero._core.shard.limiter import Limiter
+from zhero._core.shard.queue import JobQueue
+from zhero._model.codec.values import encode
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.effects import Effect, Reply, Start
+from zhero._model.schema.entries import Entry, HoldEnded, Put, Replaced
+from zhero._model.schema.events import ProcessPaused
+from zhero._model.schema.ids import JobId, child_key, is_child_key, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.mail import Letter, LetterKind
+from zhero._model.schema.members import MemberState
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.requests import (
     ActionResult,
     AwaitResult,
     Call,
@@ -56,12 +60,8 @@ from zhero.core.schema.requests import (
     SendMail,
     TendChildren,
 )
-from zhero.core.schema.stored_as_jobs import MESSAGE_TASK
-from zhero.core.schema.values import JobState, Run, TaskSpec
-from zhero.sim.checkers.membership import find_disagreement
-from zhero.sim.coverage import exemptions_in
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
+from zhero._model.schema.values import JobState, Run, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import variants
-from zhero.core.limits import Limits
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.values import TaskSpec
 
 HOG = SimTask(TaskSpec("hog"), run_ms=(600_000, 600_000))
 WAITING = SimTask(TaskSpec("waiting"), run_ms=(10, 10))

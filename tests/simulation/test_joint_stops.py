@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))

@@ -8,16 +8,16 @@ from random import Random
 
 import pytest
 
-from zhero.core.dispatch.primary.reruns import Reruns
-from zhero.core.failover import loss_detection, recovery_query, workers
-from zhero.core.failover.loss_detection import LossDetection
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.features import Feature
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
-from zhero.sim.workload import SimOptions
+from tests.sim.features import Feature
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
+from tests.sim.workload import SimOptions
+from zhero._core.dispatch.primary.reruns import Reruns
+from zhero._core.failover import loss_detection, recovery_query, workers
+from zhero._core.failover.loss_detection import LossDetection
+from zhero._model.schema.values import TaskSpec
 
 pytestmark = pytest.mark.release
 

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from zhero.core.jobs.shard import Shard
-from zhero.core.ports.status import EngineStatus
-from zhero.core.replication.backup import Replica
-from zhero.core.schema.members import ShardId
-from zhero.core.schema.requests import Enqueue
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.trace import InvariantViolation
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.trace import InvariantViolation
+from zhero._core.engine.ports.status import EngineStatus
+from zhero._core.replication.backup import Replica
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.members import ShardId
+from zhero._model.schema.requests import Enqueue
 
 pytestmark = pytest.mark.slow
 

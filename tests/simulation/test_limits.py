@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from zhero.sim.__main__ import main
-from zhero.sim.runner import run_seed
+from tests.sim.__main__ import main
+from tests.sim.runner import run_seed
 
 pytestmark = pytest.mark.release
 

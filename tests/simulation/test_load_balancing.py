@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import (
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.messages import (
     AppendEntries,
     AssignJobs,
     CheckAssignments,
@@ -27,8 +27,8 @@ from zhero.core.schema.messages import (
     WindowUpdate,
     WorkAvailable,
 )
-from zhero.core.schema.requests import AwaitResult, JobResult
-from zhero.core.schema.values import Status, TaskSpec
+from zhero._model.schema.requests import AwaitResult, JobResult
+from zhero._model.schema.values import Status, TaskSpec
 
 URGENT = TaskSpec("urgent")
 FLOW_CONTROL = {WindowUpdate, NoWork, WorkAvailable, RecallJobs, CheckAssignments, ReturnJobs}

@@ -6,12 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.sim.processes.callers import SimLocalCaller
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import variants
-from zhero.core.limits import Limits
-from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._model.schema.ids import NO_JOB, JobId, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     Answer,
@@ -28,10 +30,8 @@ from zhero.core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
-from zhero.core.schema.values import TaskSpec
-from zhero.core.schema.waits import Blocker
-from zhero.sim.processes.callers import SimLocalCaller
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import TaskSpec
+from zhero._model.schema.waits import Blocker
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 NEVER = JobId(12345)

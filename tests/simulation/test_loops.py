@@ -2,16 +2,16 @@
 
 import pytest
 
+from tests.sim.features import FEATURE_TASKS
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
 from tests.support.seeds import seeds_by_tier
-from zhero.core.dispatch.primary import dispositions
-from zhero.core.jobs.apply import HANDLERS
-from zhero.core.schema.continuations import continuation_of
-from zhero.core.schema.entries import Replaced, RetryAt
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.features import FEATURE_TASKS
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero._core.dispatch.primary import dispositions
+from zhero._core.shard.apply import HANDLERS
+from zhero._model.schema.continuations import continuation_of
+from zhero._model.schema.entries import Replaced, RetryAt
+from zhero._model.schema.values import TaskSpec
 
 LOOP = SimTask(
     TaskSpec("refund"),

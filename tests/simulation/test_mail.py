@@ -2,15 +2,15 @@
 
 import pytest
 
+from tests.sim.checkers.children import awaits_lost_child
+from tests.sim.features import MAIL_FEATURES
+from tests.sim.runner import run_seed
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import seeds_by_tier
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import PauseJobs
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.checkers.children import awaits_lost_child
-from zhero.sim.features import MAIL_FEATURES
-from zhero.sim.runner import run_seed
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import PauseJobs
+from zhero._model.schema.values import TaskSpec
 
 PARENT = SimTask(TaskSpec("order"), run_ms=(1, 1), uses_mail=True)
 CHILDREN = [SimTask(TaskSpec(name), run_ms=(1, 1), uses_mail=True) for name in ("pack", "confirm")]

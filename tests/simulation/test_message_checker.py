@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.coverage import exemptions_in
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
 from tests.support.scripts import Script
-from zhero.codec.values import encode
-from zhero.core.dispatch import unread
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.mail import Letter, LetterKind
-from zhero.core.schema.requests import Accepted, SendMail
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.coverage import exemptions_in
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
+from zhero._core.dispatch import unread
+from zhero._core.replication.log import ShardLog
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.mail import Letter, LetterKind
+from zhero._model.schema.requests import Accepted, SendMail
+from zhero._model.schema.values import TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 LOST = "P1: an accepted message was neither received nor reported"

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.values import TaskSpec
 
 SLOW = SimTask(TaskSpec("slow"), run_ms=(8_000, 8_000))
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))

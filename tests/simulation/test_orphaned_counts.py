@@ -6,12 +6,12 @@ from itertools import permutations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import variants
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import CountJobs, Leave, ListJobs
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import CountJobs, Leave, ListJobs
+from zhero._model.schema.values import TaskSpec
 
 NAMES = ("a", "b", "c")
 WORK = SimTask(TaskSpec("work"), run_ms=(10, 10))
@@ -44,7 +44,7 @@ def test_replicas_from_journals_are_counted_once(primary, first, second, backups
 @pytest.mark.parametrize("scan_count", [4, 1_000], ids=["several pages", "one page"])
 def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s, scan_count, monkeypatch):
     for name in ("SCAN_COUNT", "QUICK_SCAN_COUNT"):
-        monkeypatch.setattr(f"zhero.core.api.listing.{name}", scan_count)
+        monkeypatch.setattr(f"zhero._core.calls.listing.{name}", scan_count)
     script = Script("a", "b", tasks=[WORK], workers=0, limits=Limits(at_once_count=0, chunk_bytes=5))
     script.form_cluster("a", "b")
     jobs = []

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.environment.disk import SimDisk
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.trace import InvariantViolation
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
-from zhero.sim.environment.disk import SimDisk
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.trace import InvariantViolation
 
 
 def start_from_journals(*disks: SimDisk) -> Simulation:

@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId, child_key, keyed_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.ids import JobId, child_key, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, Enqueue
+from zhero._model.schema.values import TaskSpec
 
 MAIL = SimTask(TaskSpec("mail"), run_ms=(200, 200))
 SMS = SimTask(TaskSpec("sms"), run_ms=(200, 200))

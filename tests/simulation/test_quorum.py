@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.membership.majority import Majority
-from zhero.sim.checkers.quorum import MAJORITY_FIRST_SEED, draw_majority_mode
-from zhero.sim.runner import run_seed
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.workload import SimOptions
+from tests.sim.checkers.quorum import MAJORITY_FIRST_SEED, draw_majority_mode
+from tests.sim.runner import run_seed
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.workload import SimOptions
+from zhero._core.membership.majority import Majority
 
 PARTITION_SEEDS = (100004, 100330, 100498, 100675)
 """Seeds with a fixed quorum and network partitions."""

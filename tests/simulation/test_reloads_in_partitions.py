@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.values import TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(1, 1))
 HOST_A, HOST_B, HOST_C = "abcdef", "mnopqr", "uvwxyz"

@@ -8,12 +8,13 @@ from random import Random
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.codec.values import decode, encode
-from zhero.core.membership.renames import under_all_names
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.ids import keyed_id
-from zhero.core.schema.requests import (
+from zhero._core.membership.renames import under_all_names
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.ids import keyed_id
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     Enqueue,
@@ -24,8 +25,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import JobState, TaskSpec
 
 PERIOD_S = 10
 

@@ -6,11 +6,11 @@ from itertools import pairwise
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import TaskSpec
-from zhero.core.schema.versions import GENERATION
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import TaskSpec
+from zhero._model.schema.versions import GENERATION
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 

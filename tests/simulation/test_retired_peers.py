@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import PROFILES, Limits, Profile
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import ClusterStatus, Enqueue, GetStatus
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import PROFILES, Limits, Profile
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import ClusterStatus, Enqueue, GetStatus
+from zhero._model.schema.values import TaskSpec
 
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))

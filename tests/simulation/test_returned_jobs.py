@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import JobState, TaskSpec
 
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(90_000, 90_000))

@@ -7,15 +7,16 @@ from itertools import pairwise
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
-from zhero.core.jobs import lineage
-from zhero.core.limits import Limits
-from zhero.core.replication.roles import BackupRole, Role
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.effects import SendToEndpoint
-from zhero.core.schema.ids import JobId, keyed_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.replication.roles import BackupRole, Role
+from zhero._core.shard import lineage
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.effects import SendToEndpoint
+from zhero._model.schema.ids import JobId, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -29,8 +30,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import Disposition, JobState, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(1, 1))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(500, 500))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.messages import ShardMoved
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import ShardMoved
+from zhero._model.schema.values import TaskSpec
 
 HOSTS = [("web-1", "web-2"), ("web-3", "web-4"), ("web-5", "web-6")]
 NAMES = [name for host in HOSTS for name in host]

@@ -9,15 +9,15 @@ from functools import cache
 
 import pytest
 
+from tests.sim import __main__ as command
+from tests.sim.__main__ import main
+from tests.sim.checkers.membership import find_disagreement
+from tests.sim.failed import FAILED_SEEDS
+from tests.sim.runner import SeedResult, SeedSummary, run_seed, run_seeds
+from tests.sim.scenario import Scenario
+from tests.sim.simulation import CLUSTER_LOAD_US, Simulation
 from tests.support.seeds import seeds_by_tier
-from zhero.core.dispatch.waiters import Waiters
-from zhero.sim import __main__ as command
-from zhero.sim.__main__ import main
-from zhero.sim.checkers.membership import find_disagreement
-from zhero.sim.failed import FAILED_SEEDS
-from zhero.sim.runner import SeedResult, SeedSummary, run_seed, run_seeds
-from zhero.sim.scenario import Scenario
-from zhero.sim.simulation import CLUSTER_LOAD_US, Simulation
+from zhero._core.dispatch.waiters import Waiters
 
 SEEDS = range(60)
 REGRESSION_SEEDS = FAILED_SEEDS["none"][:41]
@@ -80,7 +80,7 @@ def test_fifty_nodes_started_together_agree_on_membership_within_five_seconds() 
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     traces = {
         subprocess.run(
-            [sys.executable, "-m", "zhero.sim", "--seed", "24", "--trace"],
+            [sys.executable, "-m", "tests.sim", "--seed", "24", "--trace"],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONIOENCODING": "utf-8"},
             capture_output=True,
             check=True,
@@ -103,7 +103,7 @@ def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, caps
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none", "--features", "none"]) == 1
     output = capsys.readouterr().out
-    assert "python -m zhero.sim --seed 5 --trace" in output
+    assert "python -m tests.sim --seed 5 --trace" in output
     assert "never received" in output
     assert main(["--seed", "5", "--disks", "none", "--features", "none"]) == 1
     assert "never received" in capsys.readouterr().out
@@ -127,7 +127,7 @@ def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,)})
     monkeypatch.setattr(command, "FAILED_WITH_FEATURES", ())
     assert main(["--failed", "--jobs", "1"]) == 1
-    assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
+    assert "python -m tests.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
 
 @pytest.mark.release
@@ -140,7 +140,7 @@ def test_simulator_in_soak_test_mode_stops_at_the_time_limit(
 
 
 def test_batch_of_simulations_fails_if_an_expected_situation_never_occurs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.sim.runner.COVERAGE_MIN_SEEDS", 1)
+    monkeypatch.setattr("tests.sim.runner.COVERAGE_MIN_SEEDS", 1)
     summary = SeedSummary()
     summary.add(SeedResult(seed=1))
     assert not summary.passed

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.processes.callers import SimLocalCaller
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import AwaitResult, FindJob, JobList, WakeJob
-from zhero.core.schema.values import Status, TaskSpec
-from zhero.sim.processes.callers import SimLocalCaller
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import AwaitResult, FindJob, JobList, WakeJob
+from zhero._model.schema.values import Status, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(4_000, 4_000))

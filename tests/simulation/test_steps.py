@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, Leave, WakeJob
-from zhero.core.schema.values import Run, RunReport, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import ActionResult, Leave, WakeJob
+from zhero._model.schema.values import Run, RunReport, TaskSpec
 
 
 class SleepsOnce(SimTask):

@@ -12,14 +12,14 @@ from random import Random
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
 from tests.support.seeds import variants
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave, Refusal, Refused
-from zhero.core.schema.values import Disposition, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave, Refusal, Refused
+from zhero._model.schema.values import Disposition, TaskSpec
 
 TASKS = [
     SimTask(TaskSpec("quick", result_ttl_ms=0), run_ms=(10, 10)),

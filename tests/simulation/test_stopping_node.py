@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.failover.offers import Offers
-from zhero.core.limits import Limits
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._core.failover.offers import Offers
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import TaskSpec
 
 BLOCKER = SimTask(TaskSpec("blocker"), run_ms=(1_000, 1_000))
 PLAIN = SimTask(TaskSpec("plain"), run_ms=(10, 10))

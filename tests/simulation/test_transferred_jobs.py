@@ -6,17 +6,17 @@ from dataclasses import replace
 
 import pytest
 
+from tests.sim.environment.disk import SimDisk
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.jobs import transferred
-from zhero.core.journal import writer
-from zhero.core.ports.disk import DiskPort
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.journal import StoredSegment, consistent_subset
-from zhero.core.schema.requests import AwaitResult, JobResult
-from zhero.core.schema.values import Status, TaskSpec
-from zhero.sim.environment.disk import SimDisk
-from zhero.sim.tasks import SimTask
+from zhero._core.engine.ports.disk import DiskPort
+from zhero._core.journal import writer
+from zhero._core.shard import transferred
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.journal import StoredSegment, consistent_subset
+from zhero._model.schema.requests import AwaitResult, JobResult
+from zhero._model.schema.values import Status, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 LIMITED = replace(QUICK.spec, limits=(LimitSpec("quick()", 1),))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, CancelJob, Refused, WakeJob
-from zhero.core.schema.values import JobState, TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import ActionResult, CancelJob, Refused, WakeJob
+from zhero._model.schema.values import JobState, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(20_000, 20_000))

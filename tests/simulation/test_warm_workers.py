@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
-from zhero.core.schema.values import TaskSpec
-from zhero.sim.tasks import SimTask
+from zhero._model.schema.values import TaskSpec
 
 BRIEF = SimTask(TaskSpec("brief", in_child=True), run_ms=(10, 10))
 LONG = SimTask(TaskSpec("long", in_child=True), run_ms=(20_000, 20_000))

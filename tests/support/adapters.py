@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from zhero.codec.adapter import Adapter
-from zhero.codec.annotations import AnnotationScope, adapter_for, optional
-from zhero.codec.obstacles import find_obstacle
-from zhero.codec.saved import Saved, dump_saved, load_saved
-from zhero.codec.values import decode, encode
+from zhero._model.codec.adapter import Adapter
+from zhero._model.codec.annotations import AnnotationScope, adapter_for, optional
+from zhero._model.codec.obstacles import find_obstacle
+from zhero._model.codec.saved import Saved, dump_saved, load_saved
+from zhero._model.codec.values import decode, encode
 
 
 def adapter_of(hint: Any) -> Adapter:

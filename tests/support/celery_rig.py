@@ -21,7 +21,7 @@ import zhero.celery
 from tests.support.json_lines import read_complete_lines
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S
-from zhero.producer.session import close_sessions
+from zhero._api.client.session import close_sessions
 
 SOURCE = Path(__file__).with_name("celery_shop")
 

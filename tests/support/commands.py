@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from tests.support.fake_hub import FunctionChannel
-from zhero.cli import commands
-from zhero.cli.parser import build_parser
-from zhero.client import Client
-from zhero.codec import values as codec
-from zhero.core.schema.history import AskHistory, HistoryReplies
-from zhero.core.schema.ids import NO_JOB, IdSource, JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.requests import (
+from zhero._api.client.client import Client
+from zhero._cli import commands
+from zhero._cli.parser import build_parser
+from zhero._model.codec import values as codec
+from zhero._model.schema.history import AskHistory, HistoryReplies
+from zhero._model.schema.ids import NO_JOB, IdSource, JobId, NodeId
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.requests import (
     Answer,
     Call,
     ClusterStatus,
@@ -26,7 +26,7 @@ from zhero.core.schema.requests import (
     MemberStatus,
     ScheduleInfo,
 )
-from zhero.core.schema.values import JobInfo, JobState, Outcome
+from zhero._model.schema.values import JobInfo, JobState, Outcome
 
 INCARNATION = Incarnation(NodeId(bytes(16)), 1, 0)
 MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")

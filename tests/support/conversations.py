@@ -26,12 +26,11 @@ from dataclasses import replace
 from random import Random
 
 from zhero import __version__
-from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
-from zhero.core.codec import NO_CODEC, NextCronTime, ParamsMatcher
-from zhero.core.engine import Engine
-from zhero.core.limits import Limits
-from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
-from zhero.core.schema.events import (
+from zhero._core.engine.engine import Engine
+from zhero._model.codec.matching import earlier_unique_keys, read_param, unique_key
+from zhero._model.rules.codec import NO_CODEC, NextCronTime, ParamsMatcher
+from zhero._model.schema.effects import Effect, Emit, Reply, Send, Start, Stop
+from zhero._model.schema.events import (
     EngineEvent,
     JobFinished,
     JobQueued,
@@ -44,11 +43,12 @@ from zhero.core.schema.events import (
     TaskScheduled,
     TaskUnscheduled,
 )
-from zhero.core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, keyed_id, occurrence_id
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._model.schema.ids import NO_JOB, JobId, NodeId, child_job_id, keyed_id, occurrence_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.payloads import ENCODED_NONE, NO_PARAMS
+from zhero._model.schema.requests import (
     AbandonRequest,
     Accepted,
     ActionResult,
@@ -78,7 +78,7 @@ from zhero.core.schema.requests import (
     Stats,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, Failure, JobInfo, Outcome, Run, RunReport, Status, TaskSpec
+from zhero._model.schema.values import Disposition, Failure, JobInfo, Outcome, Run, RunReport, Status, TaskSpec
 
 START_MS = 1_000_000
 ME = MemberInfo(Incarnation(NodeId(b"n1" * 8), 1, 0), "n1", "tcp://127.0.0.1:7001", 101, __version__)

@@ -85,7 +85,7 @@ import os
 from django.http import JsonResponse
 from django.urls import path
 from shop import tasks
-from zhero.django.contract import task_backends
+from zhero._integrations.django.contract import task_backends
 
 def enqueue(request, seconds):
     job, node = tasks.slow.enqueue(seconds / 10), task_backends["default"]._process.hub()

@@ -17,12 +17,12 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
+from tests.sim.environment.disk import SimDisk
 from zhero import __version__
-from zhero.codec.for_engine import CODEC
-from zhero.core.codec import NO_CODEC, NextCronTime
-from zhero.core.engine import Engine
-from zhero.core.limits import PROFILES, Limits
-from zhero.core.schema.effects import (
+from zhero._core.engine.engine import Engine
+from zhero._model.codec.for_engine import CODEC
+from zhero._model.rules.codec import NO_CODEC, NextCronTime
+from zhero._model.schema.effects import (
     Connect,
     Disconnect,
     Effect,
@@ -36,14 +36,15 @@ from zhero.core.schema.effects import (
     Start,
     Stop,
 )
-from zhero.core.schema.events import EngineEvent, PeerMisbehaved
-from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
-from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.queues import ANY_QUEUE
-from zhero.core.schema.requests import (
+from zhero._model.schema.events import EngineEvent, PeerMisbehaved
+from zhero._model.schema.gossip import Heartbeat
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import PROFILES, Limits
+from zhero._model.schema.members import Incarnation, MemberInfo, ProbeResult
+from zhero._model.schema.messages import Frame, Message
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.queues import ANY_QUEUE
+from zhero._model.schema.requests import (
     Accepted,
     Answer,
     AwaitResult,
@@ -51,7 +52,7 @@ from zhero.core.schema.requests import (
     Enqueue,
     JobResult,
 )
-from zhero.core.schema.values import (
+from zhero._model.schema.values import (
     SUCCEEDED,
     Disposition,
     Outcome,
@@ -61,7 +62,6 @@ from zhero.core.schema.values import (
     TaskSpec,
     interrupted_report,
 )
-from zhero.sim.environment.disk import SimDisk
 
 F = TypeVar("F")
 WRITE_DURATION_MS = 2

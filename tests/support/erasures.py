@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tests.support.engine_cluster import Cluster, Peer
-from zhero.core.rules.erasures import Erasure, key_of_tags
-from zhero.core.schema.erasures import EraseJobs, ErasureState
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
-from zhero.core.schema.tags import tag_headers
+from zhero._model.rules.erasures import Erasure, key_of_tags
+from zhero._model.schema.erasures import EraseJobs, ErasureState
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue
+from zhero._model.schema.tags import tag_headers
 
 ACME, ACME_2 = (("tenant", "acme"),), (("tenant", "acme2"),)
 HOUR_MS = 3_600_000

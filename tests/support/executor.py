@@ -8,12 +8,12 @@ import random
 from collections.abc import Callable
 from typing import Any, Self
 
-from zhero.codec.values import encode
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import Disposition, Header, Run, RunReport
-from zhero.runtime.execution.backoff import Backoff
-from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Handler
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import Disposition, Header, Run, RunReport
+from zhero._runtime.executor.backoff import Backoff
+from zhero._runtime.executor.executor import Executor
+from zhero._runtime.executor.handlers import Handler
 
 TIMEOUT_S = 10.0
 Function = Callable[[dict[str, Any]], Any]

@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Callable
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.requests import Answer, Call
-from zhero.core.schema.values import TaskSpec
-from zhero.exports.contents import Contents, no_progress
-from zhero.exports.file_format import export_lines, parse_export
-from zhero.exports.from_cluster import contents_of_cluster
-from zhero.exports.requests import Ask
-from zhero.exports.restore import restore
-from zhero.views.exports import ImportSummary
+from zhero._api.exports.contents import Contents, no_progress
+from zhero._api.exports.file_format import export_lines, parse_export
+from zhero._api.exports.from_cluster import contents_of_cluster
+from zhero._api.exports.requests import Ask
+from zhero._api.exports.restore import restore
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.requests import Answer, Call
+from zhero._model.schema.values import TaskSpec
+from zhero._model.views.exports import ImportSummary
 
 Hook = Callable[[Call], None]
 """A function that runs before each call, to inject a fault."""

@@ -8,11 +8,11 @@ import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
-from zhero.channel import Channel
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue
-from zhero.tasks.enqueue import prepare, submit, submit_soon
-from zhero.tasks.template import HubBase, JobTemplate, definition_of
+from zhero._api.tasks.enqueue import prepare, submit, submit_soon
+from zhero._api.tasks.template import HubBase, JobTemplate, definition_of
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue
+from zhero._runtime.channel import Channel
 
 PAYLOAD_MAX_BYTES = 1000
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 from tests.support.engine_cluster import Cluster, Peer
-from zhero.codec.values import encode
-from zhero.core.schema.ids import NO_JOB, JobId
-from zhero.core.schema.requests import (
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import NO_JOB, JobId
+from zhero._model.schema.requests import (
     AwaitResult,
     Enqueue,
     JobResult,
     NewStep,
 )
-from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
-from zhero.core.schema.values import Outcome, TaskSpec
-from zhero.core.schema.workflows import StepSpec
+from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
+from zhero._model.schema.values import Outcome, TaskSpec
+from zhero._model.schema.workflows import StepSpec
 
 FLOW = TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000)
 

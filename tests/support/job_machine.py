@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from tests.support.conversations import ME, Node
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Entry
-from zhero.core.schema.ids import NO_JOB, JobId, child_job_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Entry
+from zhero._model.schema.ids import NO_JOB, JobId, child_job_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     CancelJob,
@@ -27,7 +27,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, JobState, TaskSpec
+from zhero._model.schema.values import Disposition, JobState, TaskSpec
 
 SPECS = (
     TaskSpec("mail"),

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all
-from zhero.core.journal.writer import JournalWriter
-from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.effects import Persist
-from zhero.core.schema.entries import Put
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
-from zhero.core.schema.messages import SnapshotChunk, StartReplica
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.values import Header
-from zhero.sim.environment.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.journal.writer import JournalWriter
+from zhero._core.membership.member_list import MemberList
+from zhero._core.replication.backup import Replicas
+from zhero._core.replication.log import LocalShards, ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_all
+from zhero._model.schema.effects import Persist
+from zhero._model.schema.entries import Put
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo, ShardId
+from zhero._model.schema.messages import SnapshotChunk, StartReplica
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.values import Header
 
 HEADER = Header("t", result_ttl_ms=3_600_000)
 A, B = Incarnation(NodeId(b"a" * 16), 5, 0), Incarnation(NodeId(b"b" * 16), 5, 0)

@@ -7,28 +7,28 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.jobs.apply.moves import import_chunk
-from zhero.core.jobs.shard import Shard
-from zhero.core.journal.writer import JournalWriter
-from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.effects import Persist
-from zhero.core.schema.entries import (
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.journal.writer import JournalWriter
+from zhero._core.membership.member_list import MemberList
+from zhero._core.replication.backup import Replicas
+from zhero._core.replication.log import LocalShards, ShardLog
+from zhero._core.shard.apply.moves import import_chunk
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.effects import Persist
+from zhero._model.schema.entries import (
     Entry,
     Put,
 )
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.journal import (
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.journal import (
     DiskFault,
     StoredSegment,
 )
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.values import Header
-from zhero.runtime.journal.data_dir import DATABASE_FILE
-from zhero.runtime.journal.journal import Journal
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.values import Header
+from zhero._runtime.storage.journal.data_dir import DATABASE_FILE
+from zhero._runtime.storage.journal.journal import Journal
 
 TIMEOUT_S = 60.0
 INCARNATION = Incarnation(NodeId(bytes(16)), 1_000, 0)

@@ -13,7 +13,7 @@ from typing import Any
 
 import zhero
 from tests.support.waiting import until
-from zhero.core.limits import MIB
+from zhero._model.schema.limits import MIB
 
 TIMEOUT_S = 40.0
 CLUSTER = "large-payloads"

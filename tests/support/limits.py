@@ -6,10 +6,10 @@ from collections.abc import Iterable
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, StartedRun, T, form_cluster
-from zhero.codec.values import encode
-from zhero.core.schema.effects import Start
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import TaskSpec
+from zhero._model.codec.values import encode
+from zhero._model.schema.effects import Start
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import TaskSpec
 
 WORKS_MS = 20
 

@@ -1,17 +1,18 @@
 """The workers of a web server on one host, as engines in a `Cluster`.
 
-This models the parts of the runtime that decide how local nodes meet: journal slots (`runtime/journal/data_dir.py`),
-seeds (`cluster/seeds.py`) and the recovery of orphaned journals (`runtime/adoption.py`).
+This models the parts of the runtime that decide how local nodes meet: journal slots
+(`_runtime/storage/journal/data_dir.py`), seeds (`_runtime/discovery/seeds.py`) and the recovery of orphaned journals
+(`_runtime/driver/adoption.py`).
 """
 
 from functools import partial
 from itertools import count
 
 from tests.support.engine_cluster import Cluster
-from zhero.cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S
-from zhero.core.limits import Limits
-from zhero.core.recovery import rebuild_shard
-from zhero.core.schema.requests import Leave
+from zhero._core.engine.recovery import rebuild_shard
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Leave
+from zhero._runtime.discovery.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S
 
 STEP_MS = 5
 DRAIN_MS = 4_000

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from tests.support.engine_cluster import Cluster, Peer
-from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.requests import (
+from zhero._model.schema.constraints import UniqueRule
+from zhero._model.schema.requests import (
     Leave,
 )
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.values import TaskSpec
 
 MAIL = TaskSpec("mail", result_ttl_ms=0)
 INDEX = TaskSpec("index", unique=UniqueRule(("page",), "replace"))

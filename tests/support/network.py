@@ -10,13 +10,13 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from zhero.cluster.cluster import Cluster
-from zhero.core.schema.gossip import Ping
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
-from zhero.core.schema.messages import Frame
-from zhero.runtime.network.authenticator import Authenticator
-from zhero.runtime.network.network import Network, NetworkConfig
+from zhero._model.schema.gossip import Ping
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.members import Incarnation, MemberInfo, ProbeResult
+from zhero._model.schema.messages import Frame
+from zhero._runtime.discovery.cluster import Cluster
+from zhero._runtime.network.authenticator import Authenticator
+from zhero._runtime.network.network import Network, NetworkConfig
 
 LOGGER = logging.getLogger("zhero.test")
 

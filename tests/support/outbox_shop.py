@@ -13,8 +13,8 @@ import time
 import uuid
 
 import zhero
-from zhero.outbox.outbox import TableOutbox
-from zhero.outbox.table import Table
+from zhero._integrations.outbox.outbox import TableOutbox
+from zhero._integrations.outbox.table import Table
 
 DATABASE = json.loads(os.environ["SHOP_DATABASE"])
 # PgBouncer loses the statements that a client has prepared in an earlier transaction.
@@ -65,7 +65,7 @@ class DjangoShop:
         django.setup()
         from django.tasks import task, task_backends
 
-        from zhero.django.backend import process_for
+        from zhero._integrations.django.backend import process_for
 
         self.receipt = task(send_receipt)
         self.process = process_for(task_backends["default"])

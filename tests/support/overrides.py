@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Peer
-from zhero.codec.values import encode
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.overrides import LimitOverride, ListOverrides, OverrideList, SetLimit
-from zhero.core.schema.requests import ActionResult
-from zhero.core.schema.values import TaskSpec
+from zhero._model.codec.values import encode
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.overrides import LimitOverride, ListOverrides, OverrideList, SetLimit
+from zhero._model.schema.requests import ActionResult
+from zhero._model.schema.values import TaskSpec
 
 CUSTOMERS = LimitSpec("customers", running=1, by="customer")
 SYNC = TaskSpec("sync", limits=(CUSTOMERS,))

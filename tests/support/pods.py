@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import Cluster, Peer, T
-from zhero.core.schema.members import ShardName
-from zhero.sim.environment.disk import SimDisk
+from zhero._model.schema.members import ShardName
 
 
 def add_node(

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from zhero.core.limits import PORT_COUNT
+from zhero._model.schema.limits import PORT_COUNT
 
 _LOCK_PORTS = range(12_000, 32_000, 1 + PORT_COUNT)
 """A process that has bound one of these ports owns the `PORT_COUNT` ports that follow it."""

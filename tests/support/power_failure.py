@@ -8,8 +8,8 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from zhero.runtime.journal import database, wal
-from zhero.runtime.journal.data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
+from zhero._runtime.storage.journal import database, wal
+from zhero._runtime.storage.journal.data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
 
 JOURNAL_FILES = (DATABASE_FILE, WAL_FILE, INTAKE_DIR, PAYLOADS_DIR)
 

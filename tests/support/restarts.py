@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.values import TaskSpec
 
 
 def crash(cluster: Cluster, *names: str) -> None:

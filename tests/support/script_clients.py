@@ -6,14 +6,15 @@ from collections import deque
 from dataclasses import dataclass
 from random import Random
 
+from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from zhero import __version__
-from zhero.core.api import unanswered
-from zhero.core.schema.ids import IdSource, JobId, NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame, Message
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.calls import unanswered
+from zhero._model.schema.ids import IdSource, JobId, NodeId
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.messages import Frame, Message
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
     Answer,
@@ -26,7 +27,6 @@ from zhero.core.schema.requests import (
     Refused,
     Welcome,
 )
-from zhero.sim.tasks import SimTask
 
 HANDSHAKE_S = 0.5
 SILENCE_S = 8

@@ -17,26 +17,26 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import TypeVar
 
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Entry
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.journal import StoredSegment
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, Answer, Call, CancelJob, Enqueue, Leave
-from zhero.core.schema.values import Disposition, Run, RunReport, TaskSpec
-from zhero.sim.checkers.membership import find_disagreement
-from zhero.sim.environment.clock import SimClock
-from zhero.sim.environment.disk import SimDisk
-from zhero.sim.environment.routes import NetworkQuality
-from zhero.sim.processes.address import SimAddress
-from zhero.sim.processes.callers import SimLocalCaller
-from zhero.sim.processes.node import SimNode
-from zhero.sim.scenario import DiskScenario, Scenario
-from zhero.sim.simulation import Simulation
-from zhero.sim.tasks import SimTask
-from zhero.sim.trace import InvariantViolation
-from zhero.sim.workload import SimOptions
+from tests.sim.checkers.membership import find_disagreement
+from tests.sim.environment.clock import SimClock
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.routes import NetworkQuality
+from tests.sim.processes.address import SimAddress
+from tests.sim.processes.callers import SimLocalCaller
+from tests.sim.processes.node import SimNode
+from tests.sim.scenario import DiskScenario, Scenario
+from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
+from tests.sim.trace import InvariantViolation
+from tests.sim.workload import SimOptions
+from zhero._core.replication.log import ShardLog
+from zhero._model.schema.entries import Entry
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.journal import StoredSegment
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, ActionResult, Answer, Call, CancelJob, Enqueue, Leave
+from zhero._model.schema.values import Disposition, Run, RunReport, TaskSpec
 
 T = TypeVar("T")
 

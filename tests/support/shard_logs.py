@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_lineage, export_schedules
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.values import Header
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._core.shard.snapshot import export_all, export_lineage, export_schedules
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.values import Header
 
 HEADER = Header("t", "any", 0, result_ttl_ms=0)
 

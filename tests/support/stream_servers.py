@@ -186,7 +186,7 @@ class StreamServer(ExitStack):
     """One server process at a time. The file `go` in its folder lets the waiting jobs continue.
 
     Args:
-        limits: Values for the constants of `zhero.streams.events`.
+        limits: Values for the constants of `zhero._api.streams.events`.
     """
 
     def __init__(self, folder: Path, name: str, **limits: float) -> None:
@@ -194,7 +194,7 @@ class StreamServer(ExitStack):
         self.folder, self.port = folder, free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         source, command = SERVERS[name]
-        source += f"import zhero.streams.events\nvars(zhero.streams.events).update({limits})\n"
+        source += f"import zhero._api.streams.events\nvars(zhero._api.streams.events).update({limits})\n"
         self._command = [sys.executable, "-m", *command.format(port=self.port).split(), "app:app"]
         (folder / "shop").mkdir()
         files = {"app.py": source, "shop/__init__.py": "", "shop/tasks.py": TASKS, "pyproject.toml": ""}

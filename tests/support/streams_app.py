@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import zhero
-from zhero.channel import channel_of
+from zhero._runtime.channel import channel_of
 
 approval = zhero.Message("approval", int)
 GO = Path("go")

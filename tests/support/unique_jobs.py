@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.support.conversations import Node
-from zhero.codec.values import encode
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, Enqueue
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Accepted, Enqueue
 
 
 def params(**arguments: object) -> bytes:

@@ -9,13 +9,13 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
 
-from zhero.codec import step_states
-from zhero.core.schema.entries import RetryAt, StepCompleted
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.mail import Letter, Mailbox
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.records import JobRecord
-from zhero.core.schema.values import JobInfo, JobState, Status
+from zhero._model.codec import step_states
+from zhero._model.schema.entries import RetryAt, StepCompleted
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.mail import Letter, Mailbox
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.records import JobRecord
+from zhero._model.schema.values import JobInfo, JobState, Status
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:

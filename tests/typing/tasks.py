@@ -12,12 +12,12 @@ from collections.abc import Coroutine
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_type
 
-from zhero.hub import Hub
-from zhero.tasks.decorator import task
-from zhero.tasks.function_task import FunctionTask
-from zhero.tasks.job import Job
-from zhero.tasks.task import Task
-from zhero.views.outcomes import MemberOutcome, Outcomes
+from zhero._api.hub import Hub
+from zhero._api.tasks.decorator import task
+from zhero._api.tasks.function_task import FunctionTask
+from zhero._api.tasks.job import Job
+from zhero._api.tasks.task import Task
+from zhero._model.views.outcomes import MemberOutcome, Outcomes
 
 
 class Node:

@@ -15,14 +15,14 @@ from sentry_sdk.transport import Transport
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.core.schema.events import DiskFailed, JobFinished
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.values import Failure, Status
-from zhero.diagnostics.logger import LOG
-from zhero.runtime.log_limit import EventLogger
+from zhero._dashboard.metrics import render_metrics
+from zhero._model.schema.events import DiskFailed, JobFinished
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.values import Failure, Status
+from zhero._runtime.driver.log_limit import EventLogger
+from zhero._system.diagnostics.logger import LOG
 from zhero.sentry import Sentry
 from zhero.testing import TestNode
-from zhero.web.metrics import render_metrics
 
 EVENTS: list[Any] = []
 CHECK_INS: list[Any] = []

@@ -21,8 +21,8 @@ from playwright.async_api import Browser, Locator, expect
 
 import zhero
 from tests.support.waiting import until
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 
 from .harness import MARKS, PATIENCE_S, Window, window
 
@@ -154,8 +154,8 @@ class Operator:
 @pytest.fixture
 async def operator(browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
     # Jobs are held if they return from a journal that is so old that the cluster has forgotten it.
-    monkeypatch.setattr("zhero.core.jobs.lineage.LOGS_MAX_COUNT", 1)
-    monkeypatch.setattr("zhero.core.jobs.forgotten.among", lambda summary, logs: [*logs])
+    monkeypatch.setattr("zhero._core.shard.lineage.LOGS_MAX_COUNT", 1)
+    monkeypatch.setattr("zhero._core.shard.forgotten.among", lambda summary, logs: [*logs])
     gates = [tmp_path / f"held-{number}" for number in range(HELD_COUNT)]
     async with zhero.Node([in_loop], data_dir=tmp_path / "old", workers=0) as old:
         held = [Subject((await old.enqueue(in_loop, {"gate": str(gate)})).id, gate) for gate in gates]

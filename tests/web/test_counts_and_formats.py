@@ -8,7 +8,7 @@ from contextlib import suppress
 from playwright.async_api import Browser, expect
 
 import zhero
-from zhero.diagnostics.durations import format_duration
+from zhero._system.diagnostics.durations import format_duration
 
 from .harness import MARKS, PATIENCE_S, Cluster, window
 

@@ -7,8 +7,8 @@ import asyncio
 from playwright.async_api import Browser, expect
 
 import zhero
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 
 from .harness import MARKS, PATIENCE_S, window
 

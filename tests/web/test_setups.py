@@ -20,9 +20,9 @@ from tests.support.django_project import project
 from tests.support.ports import free_port, needs_loopback_range
 from tests.support.waiting import until
 from tests.support.web_server import environment
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 from zhero.sqlalchemy import Outbox
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
 
 from .harness import MARKS, PATIENCE_S, Cluster, Window, is_ready, window
 

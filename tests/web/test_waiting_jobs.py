@@ -11,8 +11,8 @@ from playwright.async_api import Browser, Route, expect
 
 import zhero
 from tests.support.waiting import until
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
 
 from .harness import MARKS, MARKUP, PATIENCE_S, Window, window
 

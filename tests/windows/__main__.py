@@ -22,7 +22,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 HOME = ROOT / "build" / "wine"
 
-TESTS = ("tests/windows", "tests/unit/system/test_readers.py", "tests/unit/system/test_sockets.py")
+TESTS = ("tests/windows", "tests/unit/system/os/test_readers.py", "tests/unit/system/os/test_sockets.py")
 VERSION = "3.15"
 # The setup in tests/conftest.py needs POSIX.
 PYTEST = ("-m", "pytest", "-q", "--confcutdir=tests/windows", "-p", "no:cacheprovider", "--timeout=300")

@@ -15,10 +15,10 @@ from pathlib import Path
 import zhero
 from tests.support import processes
 from tests.support.waiting import PATIENCE_S, until_sync
-from zhero.system.processes import exists
+from zhero._system.os.processes import exists
 
 if sys.platform == "win32":
-    from zhero.system.windows_processes import JobObject
+    from zhero._system.os.windows_processes import JobObject
 
 ROOT = Path(__file__).parents[2]
 

@@ -47,7 +47,7 @@ import pathlib, shop
 from tests.support.waiting import until_sync
 from tests.windows.consoles import running
 from zhero.celery import CeleryNode
-from zhero.system import forks
+from zhero._system.os import forks
 
 forks.CAN_FORK = False
 with running(CeleryNode(shop.app, workers=1)):

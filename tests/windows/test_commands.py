@@ -91,7 +91,7 @@ def test_ctrl_c_ends_a_command_normally(command: list[str], text: str) -> None:
 
 @pytest.mark.skipif(sys.platform != "win32", reason="the demo runs on other systems")
 def test_demo_names_what_windows_lacks() -> None:
-    with console("-m", "zhero.demo") as demo:
+    with console("-m", "examples.demo") as demo:
         assert demo.process.wait(PATIENCE_S) == 1
         assert "which Windows lacks" in demo.output
 

@@ -11,21 +11,21 @@ from pathlib import Path
 import pytest
 
 from tests.support.waiting import until_sync
-from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
-from zhero.cluster.files import write_atomically
-from zhero.cluster.identity import new_id
-from zhero.cluster.project import find_project
-from zhero.errors import DataDirLocked
-from zhero.runtime.journal.data_dir import DataDir
-from zhero.settings.resolve import resolve
-from zhero.system import files, locks
-from zhero.system.disks import disk_space
+from zhero._runtime.discovery.directory import Directory, NodeEntry, ensure_runtime_dir
+from zhero._runtime.discovery.files import write_atomically
+from zhero._runtime.discovery.identity import new_id
+from zhero._runtime.discovery.project import find_project
+from zhero._runtime.settings.resolve import resolve
+from zhero._runtime.storage.journal.data_dir import DataDir
+from zhero._system.errors import DataDirLocked
+from zhero._system.os import files, locks
+from zhero._system.os.disks import disk_space
 
 pytestmark = pytest.mark.release
 
 HOLDER = """
 import os, pathlib, sys
-from zhero.runtime.journal.data_dir import DataDir
+from zhero._runtime.storage.journal.data_dir import DataDir
 locked = DataDir(pathlib.Path("data"))
 print(os.getpid(), flush=True)
 sys.stdin.read()
@@ -98,7 +98,7 @@ def test_registration_that_was_briefly_unreadable_is_found(tmp_path: Path, monke
     entry = NodeEntry(new_id(), 1, "web", "tcp://127.0.0.1:1", 1, "1", 1)
     directory.announce(entry)
     with monkeypatch.context() as patch:
-        patch.setattr("zhero.cluster.directory.open", refuse, raising=False)
+        patch.setattr("zhero._runtime.discovery.directory.open", refuse, raising=False)
         assert directory.entries() == []
     assert directory.entries() == [entry]
 

@@ -16,7 +16,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
-from zhero.runtime.journal.orphans import inspect_journal
+from zhero._runtime.storage.journal.orphans import inspect_journal
 
 pytestmark = pytest.mark.release
 
@@ -212,8 +212,8 @@ def test_processes_find_each_other_in_the_default_directory(shop: Path, monkeypa
     monkeypatch.setenv("TMPDIR", str(temp))
     monkeypatch.setattr("tempfile.tempdir", None)
     # Keep both processes out of the directories of the user's real nodes.
-    isolation = "import zhero.cluster.directory as d; d.standard_directories = lambda: (None, None)\n"
-    monkeypatch.setattr("zhero.cluster.directory.standard_directories", lambda: (None, None))
+    isolation = "import zhero._runtime.discovery.directory as d; d.standard_directories = lambda: (None, None)\n"
+    monkeypatch.setattr("zhero._runtime.discovery.directory.standard_directories", lambda: (None, None))
     (shop / "main.py").write_text(isolation + PROGRAM)
     with killed_afterwards() as ids:
         assert results_after_start(ids) == DIGESTS

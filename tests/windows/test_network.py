@@ -16,11 +16,11 @@ import pytest
 import zhero
 from tests.support.ports import free_port
 from tests.support.waiting import PATIENCE_S, until
-from zhero.cluster.addresses import probe_listener
-from zhero.core.schema.members import ProbeResult
-from zhero.errors import BindFailed
-from zhero.web.server import DashboardServer
-from zhero.web.site import Dashboard
+from zhero._dashboard.server import DashboardServer
+from zhero._dashboard.site import Dashboard
+from zhero._model.schema.members import ProbeResult
+from zhero._runtime.discovery.addresses import probe_listener
+from zhero._system.errors import BindFailed
 
 pytestmark = pytest.mark.release
 

@@ -17,7 +17,7 @@ import zhero
 from tests.support.waiting import PATIENCE_S, until_sync
 from tests.windows import process_tasks as tasks
 from tests.windows.consoles import ROOT, console, is_gone, running
-from zhero.system import forks, processes
+from zhero._system.os import forks, processes
 
 pytestmark = pytest.mark.release
 
@@ -26,7 +26,7 @@ TASKS = [task for task in vars(tasks).values() if isinstance(task, zhero.Task)]
 KILLED_NODE = """
 import os, time, zhero
 from tests.windows import process_tasks as tasks
-from zhero.system import forks
+from zhero._system.os import forks
 
 forks.CAN_FORK = False
 zhero.Node([tasks.is_stuck]).start()

@@ -13,7 +13,7 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.waiting import PATIENCE_S, until_sync
 from tests.windows.consoles import Console, console
-from zhero.hosting.serving import SIGNAL_MERGE_S
+from zhero._api.hosting.serving import SIGNAL_MERGE_S
 
 pytestmark = pytest.mark.release
 keys = pytest.mark.parametrize("key", ["ctrl-c", "ctrl-break"])

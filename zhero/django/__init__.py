@@ -9,14 +9,14 @@ process that runs tasks but serves no requests.
 `docs/reference/django.md` has the rules for processes, connections, results, signals and tests.
 """
 
-from ..integrations import require_version
+from zhero._system.integrations import require_version
 
 require_version("django")
 
-from .backend import Backend, ImmediateBackend, get_hub
-from .commit import enqueue_on_commit, send_on_commit
-from .servers import asgi, wsgi
-from .streams import progress_view, stream_view
+from zhero._integrations.django.backend import Backend, ImmediateBackend, get_hub
+from zhero._integrations.django.commit import enqueue_on_commit, send_on_commit
+from zhero._integrations.django.servers import asgi, wsgi
+from zhero._integrations.django.streams import progress_view, stream_view
 
 __all__ = [
     "Backend",

@@ -1,10 +1,10 @@
 """The Django app configuration, for `"zhero.django"` in `INSTALLED_APPS`."""
 
-from ..concurrency.reloader_exit import is_reloader_child, wait_for_server_at_exit
-from ..settings.process_kind import is_reloader
-from ..system.signals import treat_ctrl_break_as_ctrl_c
-from .backend import start_at_request
-from .contract import AppConfig, request_started
+from zhero._integrations.django.backend import start_at_request
+from zhero._integrations.django.contract import AppConfig, request_started
+from zhero._runtime.settings.process_kind import is_reloader
+from zhero._system.concurrency.reloader_exit import is_reloader_child, wait_for_server_at_exit
+from zhero._system.os.signals import treat_ctrl_break_as_ctrl_c
 
 
 class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]

@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import Any
 
-from .dashboard import dashboard, monitoring
+from zhero._integrations.django.dashboard import dashboard, monitoring
 
 re_path: Any = import_module("django.urls").re_path
 

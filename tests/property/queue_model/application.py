@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import zhero
-from zhero.runtime.clock import Clock
+from zhero._model.views.events import EventStream
+from zhero._runtime.clock import Clock
 from zhero.testing import TestNode
-from zhero.views.events import EventStream
 
 from .reference import BACKOFF_MS, SNOOZE_MS, VIDEO_SLOTS, Definition, Limit
 

@@ -15,12 +15,12 @@ from typing import Any
 from unittest.mock import patch
 
 import zhero
-from zhero.codec.values import encode
-from zhero.core.schema.ids import JobId, format_job_id
-from zhero.core.schema.requests import Enqueue
-from zhero.runtime.inbox import relay
-from zhero.runtime.inbox.files import Inbox
-from zhero.tasks.template import definition_of
+from zhero._api.tasks.template import definition_of
+from zhero._model.codec.values import encode
+from zhero._model.schema.ids import JobId, format_job_id
+from zhero._model.schema.requests import Enqueue
+from zhero._runtime.storage.inbox import relay
+from zhero._runtime.storage.inbox.files import Inbox
 
 from .application import (
     HANDLER,

@@ -5,22 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zhero.core.api import admission, job_calls, override_upkeep, tasks, unique
-from zhero.core.api.tasks import current_policies
-from zhero.core.dispatch import failure_handlers
-from zhero.core.dispatch.primary import dispositions, limit_pauses
-from zhero.core.dispatch.primary import unique as unique_upkeep
-from zhero.core.dispatch.primary.host_limits import HostLimits
-from zhero.core.dispatch.primary.unique import UniqueUpkeep
-from zhero.core.dispatch.workflows import step_results
-from zhero.core.jobs import job_info
-from zhero.core.jobs import unique as unique_index
-from zhero.core.jobs.fifo import FifoOrder
-from zhero.core.jobs.queue import JobQueue
-from zhero.core.jobs.ready import ReadyQueue
-from zhero.core.ports.disk import DiskPort
-from zhero.runtime.inbox import relay
-from zhero.runtime.inbox.replacements import held_parts
+from zhero._core.calls import admission, job_calls, override_upkeep, tasks, unique
+from zhero._core.calls.tasks import current_policies
+from zhero._core.dispatch import failure_handlers
+from zhero._core.dispatch.primary import dispositions, limit_pauses
+from zhero._core.dispatch.primary import unique as unique_upkeep
+from zhero._core.dispatch.primary.host_limits import HostLimits
+from zhero._core.dispatch.primary.unique import UniqueUpkeep
+from zhero._core.dispatch.workflows import step_results
+from zhero._core.engine.ports.disk import DiskPort
+from zhero._core.shard import job_info
+from zhero._core.shard import unique as unique_index
+from zhero._core.shard.fifo import FifoOrder
+from zhero._core.shard.queue import JobQueue
+from zhero._core.shard.ready import ReadyQueue
+from zhero._runtime.storage.inbox import relay
+from zhero._runtime.storage.inbox.replacements import held_parts
 
 from .reference import Definition, Limit, Override, Unique
 

@@ -17,14 +17,14 @@ import pytest
 
 from tests.support.examples import TIMES
 from tests.support.seeds import seeds_by_tier
-from zhero.core.jobs.reservations import Reservations
-from zhero.core.schema.values import Run
-from zhero.history.service import HistoryService
-from zhero.queries import jobs
-from zhero.runtime.execution import prefetch
-from zhero.runtime.execution.executor import Executor
-from zhero.runtime.journal import reserve
-from zhero.settings import resolve
+from zhero._api.queries import jobs
+from zhero._core.shard.reservations import Reservations
+from zhero._model.schema.values import Run
+from zhero._runtime.executor import prefetch
+from zhero._runtime.executor.executor import Executor
+from zhero._runtime.history.service import HistoryService
+from zhero._runtime.settings import resolve
+from zhero._runtime.storage.journal import reserve
 
 from .examples import Call, Example, RandomExample
 from .found import FOUND

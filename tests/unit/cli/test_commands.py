@@ -20,11 +20,11 @@ from tests.support.commands import (
     job_info,
     run_command,
 )
-from zhero.cli.main import main
-from zhero.codec import values as codec
-from zhero.core.schema.ids import NO_JOB, JobId, format_job_id
-from zhero.core.schema.members import Incarnation, MemberState
-from zhero.core.schema.requests import (
+from zhero._cli.main import main
+from zhero._model.codec import values as codec
+from zhero._model.schema.ids import NO_JOB, JobId, format_job_id
+from zhero._model.schema.members import Incarnation, MemberState
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     Answer,
@@ -50,9 +50,9 @@ from zhero.core.schema.requests import (
     Stats,
     StopTask,
 )
-from zhero.core.schema.schedules import CRON_FREQUENCY_MS
-from zhero.core.schema.values import Failure, JobState, Outcome, Status
-from zhero.errors import JobFailed
+from zhero._model.schema.schedules import CRON_FREQUENCY_MS
+from zhero._model.schema.values import Failure, JobState, Outcome, Status
+from zhero._system.errors import JobFailed
 
 
 def accept(call: Enqueue) -> Answer:

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from tests.support.commands import STATUS
-from zhero.cli import checks
-from zhero.cli.checks import (
+from zhero._cli import checks
+from zhero._cli.checks import (
     Finding,
     JournalDisk,
     LocalEntry,
@@ -29,13 +29,13 @@ from zhero.cli.checks import (
     stale_entries,
     worst_level,
 )
-from zhero.cli.main import main
-from zhero.cli.probes import inspect_journal_disk
-from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
-from zhero.core.schema.ids import NodeId
-from zhero.settings.resolve import resolve
-from zhero.views.models import to_cluster_view
-from zhero.views.problems import Problem, find_problems
+from zhero._cli.main import main
+from zhero._cli.probes import inspect_journal_disk
+from zhero._model.schema.ids import NodeId
+from zhero._model.views.models import to_cluster_view
+from zhero._model.views.problems import Problem, find_problems
+from zhero._runtime.discovery.directory import Directory, NodeEntry, ensure_runtime_dir
+from zhero._runtime.settings.resolve import resolve
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {"python": "3.15.1", "zhero": "0.1.0", "pyzmq": "27.3.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
@@ -397,7 +397,7 @@ def test_unhealthy_member_is_reported_once(
 
 def test_warning_that_fails_the_status_check_is_pointed_out(monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     results = {ONE: replace(WEB_1, problems=problems_with(lagging=True)), TWO: WEB_2}
-    monkeypatch.setattr("zhero.cli.doctor.observe", lambda _: observations(results=results))
+    monkeypatch.setattr("zhero._cli.doctor.observe", lambda _: observations(results=results))
     main(["doctor"])
     assert "`zhero status --check` fails for 1 of the warnings" in capsys.readouterr().out
 

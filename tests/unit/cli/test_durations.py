@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from zhero.admin.slowdowns import slowdowns
-from zhero.cli.durations import durations
-from zhero.cli.parser import build_parser
-from zhero.client import Client
-from zhero.history.views import DeployView, Timeline, TimelinePoint
+from zhero._api.client.client import Client
+from zhero._cli.durations import durations
+from zhero._cli.parser import build_parser
+from zhero._dashboard.slowdowns import slowdowns
+from zhero._runtime.history.views import DeployView, Timeline, TimelinePoint
 
 START, MINUTE = datetime(2030, 1, 31, 12, tzinfo=UTC), timedelta(minutes=1)
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cli.generate import generate, to_snake_case
-from zhero.cli.main import main
-from zhero.errors import TaskInvalid
-from zhero.tasks.template import definition_of
+from zhero._api.tasks.template import definition_of
+from zhero._cli.generate import generate, to_snake_case
+from zhero._cli.main import main
+from zhero._system.errors import TaskInvalid
 
 Capture = pytest.CaptureFixture[str]
 

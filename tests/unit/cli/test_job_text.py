@@ -10,10 +10,10 @@ from datetime import UTC, datetime
 import pytest
 
 from tests.support.commands import JOB_ID, Capture, job_info, run_command
-from zhero.cli.job_text import format_reason
-from zhero.core.schema.requests import Answer, Call, FindJob, JobList, JobResult, Refusal, Refused
-from zhero.core.schema.values import Failure, JobState, Outcome, Status
-from zhero.views.reasons import WaitReason
+from zhero._cli.job_text import format_reason
+from zhero._model.schema.requests import Answer, Call, FindJob, JobList, JobResult, Refusal, Refused
+from zhero._model.schema.values import Failure, JobState, Outcome, Status
+from zhero._model.views.reasons import WaitReason
 
 TEXT = "x" * 100_000
 

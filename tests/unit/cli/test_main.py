@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cli.main import main
-from zhero.settings.resolve import SETTINGS
+from zhero._cli.main import main
+from zhero._runtime.settings.resolve import SETTINGS
 
 Capture = pytest.CaptureFixture[str]
 
 
 def test_closed_output_pipe_is_not_an_error(tmp_path: Path) -> None:
-    code = "import sys; from zhero.cli.main import main; sys.exit(main(['config']))"
+    code = "import sys; from zhero._cli.main import main; sys.exit(main(['config']))"
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stderr is not None

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from zhero.cli import output
-from zhero.cli.job_text import format_value
+from zhero._cli import output
+from zhero._cli.job_text import format_value
 
 Capture = pytest.CaptureFixture[str]
 

@@ -8,10 +8,10 @@ from datetime import UTC, datetime
 
 import pytest
 
-from zhero.cli.main import main
-from zhero.cli.parser import STAGES, build_parser
-from zhero.cluster.secrets import generate as generate_key
-from zhero.core.rules.search import STATES_BY_STAGE
+from zhero._cli.main import main
+from zhero._cli.parser import STAGES, build_parser
+from zhero._model.rules.search import STATES_BY_STAGE
+from zhero._runtime.discovery.secrets import generate as generate_key
 
 Capture = pytest.CaptureFixture[str]
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cli.main import main
-from zhero.cli.run import PASSWORD_MIN_LENGTH, import_node
-from zhero.errors import ConfigError
-from zhero.hosting.console_log import ConsoleFormatter
+from zhero._api.hosting.console_log import ConsoleFormatter
+from zhero._cli.main import main
+from zhero._cli.run import PASSWORD_MIN_LENGTH, import_node
+from zhero._system.errors import ConfigError
 
 
 def test_log_line_has_a_timestamp_and_optional_colour() -> None:

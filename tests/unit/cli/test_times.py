@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.support.commands import Capture, parse
-from zhero.cli.main import main
-from zhero.cli.times import parse_time
-from zhero.views.local_times import format_time
+from zhero._cli.main import main
+from zhero._cli.times import parse_time
+from zhero._model.views.local_times import format_time
 
 BERLIN, SAO_PAULO = "CET-1CEST,M3.5.0,M10.5.0/3", "<-03>3"
 

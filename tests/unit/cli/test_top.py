@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from zhero.cli.top import Sample, render_screen
-from zhero.views.models import ClusterView, MemberView, StatsView
-from zhero.views.problems import find_problems
-from zhero.views.queues import QueueView
+from zhero._cli.top import Sample, render_screen
+from zhero._model.views.models import ClusterView, MemberView, StatsView
+from zhero._model.views.problems import find_problems
+from zhero._model.views.queues import QueueView
 
 WEB_1 = MemberView("00", "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 3, ("add",))
 WEB_2 = replace(WEB_1, id="01", name="web-2", owner=False, busy=0, lagging=True, silent_ms=1500, degraded=2)

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from zhero.cli.workflows import show_steps
-from zhero.queries.workflows import WorkflowStep, WorkflowView
+from zhero._api.queries.workflows import WorkflowStep, WorkflowView
+from zhero._cli.workflows import show_steps
 
 
 def printed(steps: list[WorkflowStep], capsys: pytest.CaptureFixture[str]) -> list[str]:

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from zhero.demo import analysis, report, run_log, screen
-from zhero.demo.analysis import FileCounts, analyse_all, analyse_file, analyse_source, list_sources, merge
-from zhero.demo.evaluation import (
+from examples.demo import analysis, report, run_log, screen
+from examples.demo.analysis import FileCounts, analyse_all, analyse_file, analyse_source, list_sources, merge
+from examples.demo.evaluation import (
     DemoEvaluation,
     NodeKill,
     count_runs_by_node,
@@ -20,7 +20,7 @@ from zhero.demo.evaluation import (
     evaluate,
     find_delayed_run,
 )
-from zhero.demo.run_log import (
+from examples.demo.run_log import (
     DELAYED,
     FINISHED,
     PERIODIC,
@@ -31,9 +31,9 @@ from zhero.demo.run_log import (
     append_entry,
     collect_runs,
 )
-from zhero.demo.snapshot import DemoSnapshot
-from zhero.demo.tasks import analyse
-from zhero.views.models import ClusterView, MemberView
+from examples.demo.snapshot import DemoSnapshot
+from examples.demo.tasks import analyse
+from zhero._model.views.models import ClusterView, MemberView
 
 # --- one file -----------------------------------------------------------------------------------------------------
 
@@ -373,7 +373,7 @@ def test_run_statistics_are_read_from_the_run_log() -> None:
 # --- the run log ------------------------------------------------------------------------------------------------------
 
 WRITER_PROGRAM = """
-from zhero.demo.run_log import append_entry
+from examples.demo.run_log import append_entry
 for number in range(300):
     append_entry("began", str(number))
 """

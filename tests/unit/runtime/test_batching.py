@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from zhero.core.rules.merged_enqueues import MERGED_JOBS_MAX_COUNT
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, Answer, Enqueue, EnqueueResults, JobOverrides, Refusal, Refused
-from zhero.runtime.batching import (
+from zhero._model.rules.merged_enqueues import MERGED_JOBS_MAX_COUNT
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import Accepted, Answer, Enqueue, EnqueueResults, JobOverrides, Refusal, Refused
+from zhero._runtime.batching import (
     PARAMS_MAX_BYTES,
     PER_JOB_FIELDS,
     SHARED_FIELDS,

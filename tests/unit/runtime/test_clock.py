@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from zhero.runtime.clock import Clock
+from zhero._runtime.clock import Clock
 
 HOUR_NS = 3600 * 10**9
 START_NS = 1_800_000_000_123_456_789

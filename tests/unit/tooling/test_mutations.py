@@ -39,7 +39,7 @@ def test_every_guarantee_has_a_one_line_mutation_that_violates_it() -> None:
     ],
 )
 def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
-    with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero/core/"):
+    with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero/_core/"):
         mutated_source(mutation)
 
 

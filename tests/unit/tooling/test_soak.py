@@ -18,7 +18,7 @@ def python_trial(code: str) -> Trial:
 
 
 def test_each_trial_is_printed_as_a_command_that_reproduces_it() -> None:
-    assert str(seeds(7, 2)).endswith("-m zhero.sim --seeds 60 --from 7 --jobs 2")
+    assert str(seeds(7, 2)).endswith("-m tests.sim --seeds 60 --from 7 --jobs 2")
     assert str(chaos(7, 2)).endswith("-m tests.chaos --rounds 1 --seed 7")
     assert str(partitions(7, 2)).startswith("SEED=7 ROUNDS=1 ")
     assert str(steady(7, 2)).endswith("-m tests.chaos.steady --minutes 6 --seed 7")

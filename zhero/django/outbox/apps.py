@@ -2,9 +2,9 @@
 
 from importlib import import_module
 
-from ...tasks.django_backend import main_backend
-from ..contract import AppConfig
-from ..process import migrating
+from zhero._api.tasks.django_backend import main_backend
+from zhero._integrations.django.contract import AppConfig
+from zhero._integrations.django.process import migrating
 
 
 class OutboxConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]

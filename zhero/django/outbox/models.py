@@ -3,13 +3,13 @@
 from importlib import import_module
 from typing import Any
 
-from ...outbox.table import TABLE
+from zhero._integrations.outbox.table import TABLE
 
 models: Any = import_module("django.db.models")
 
 
 class Row(models.Model):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
-    """A job that the cluster has not accepted yet. `zhero.outbox.table.Row` describes the fields."""
+    """A job that the cluster has not accepted yet. `zhero._integrations.outbox.table.Row` describes the fields."""
 
     id = models.CharField(max_length=32, primary_key=True)
     task = models.TextField()

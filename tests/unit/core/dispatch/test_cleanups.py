@@ -8,15 +8,16 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from tests.support.exports import earlier_cluster, export, load
 from tests.support.flows import FLOW, enqueue_call, step
-from zhero.codec.values import encode
-from zhero.core.limits import CARRIED_MAX_BYTES, KEY_MAX_LENGTH, Limits
-from zhero.core.schema.cleanups import cancelled_job_of, is_cleanup
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.continuations import FreshStart
-from zhero.core.schema.idempotency import idempotency_key_of
-from zhero.core.schema.ids import JobId, cleanup_job_id, keyed_id
-from zhero.core.schema.requests import ActionResult, CancelJob, Enqueue, FindJob, SaveCheckpoint, WakeJob
-from zhero.core.schema.values import (
+from zhero._api.exports import restore
+from zhero._model.codec.values import encode
+from zhero._model.schema.cleanups import cancelled_job_of, is_cleanup
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.continuations import FreshStart
+from zhero._model.schema.idempotency import idempotency_key_of
+from zhero._model.schema.ids import JobId, cleanup_job_id, keyed_id
+from zhero._model.schema.limits import CARRIED_MAX_BYTES, KEY_MAX_LENGTH, Limits
+from zhero._model.schema.requests import ActionResult, CancelJob, Enqueue, FindJob, SaveCheckpoint, WakeJob
+from zhero._model.schema.values import (
     JOB_SLEEPING,
     OLD_STEP_RECORD_PREFIX,
     STEP_RECORD_PREFIX,
@@ -31,10 +32,9 @@ from zhero.core.schema.values import (
     TaskSpec,
     interrupted_report,
 )
-from zhero.exports import restore
-from zhero.runtime.execution.context import RUNNING, RunningJob, current
-from zhero.views.job_notes import describe_cleanup
-from zhero.views.models import to_job_view
+from zhero._model.views.job_notes import describe_cleanup
+from zhero._model.views.models import to_job_view
+from zhero._runtime.executor.context import RUNNING, RunningJob, current
 
 RECORD = STEP_RECORD_PREFIX + b"step"
 PARAMS = encode({"order": 7}, "params")

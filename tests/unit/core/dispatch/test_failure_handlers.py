@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.codec.values import decode, encode
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.ids import failure_job_id, format_job_id
-from zhero.core.schema.requests import CancelJob, GetStats, PauseJobs, RetryFailedJob
-from zhero.core.schema.values import (
+from zhero._core.shard.shard import Shard
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.constraints import UniqueRule
+from zhero._model.schema.ids import failure_job_id, format_job_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import CancelJob, GetStats, PauseJobs, RetryFailedJob
+from zhero._model.schema.values import (
     FAILURE_PARAMETERS,
     SUCCEEDED,
     Disposition,

@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Peer, form_cluster, owner_of
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, FindJob, Leave, ListJobs, WakeJob
-from zhero.core.schema.values import ProgressReport, TaskSpec
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import ActionResult, AwaitResult, CancelJob, FindJob, Leave, ListJobs, WakeJob
+from zhero._model.schema.values import ProgressReport, TaskSpec
 
 CHANGED = ActionResult(False)
 

@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, T, form_cluster
-from zhero.core.draining.reasons_to_stay import Stay
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.draining.reasons_to_stay import Stay
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -22,7 +22,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     SaveCheckpoint,
 )
-from zhero.core.schema.values import Status, TaskSpec
+from zhero._model.schema.values import Status, TaskSpec
 
 ONE = TaskSpec("one", limits=(LimitSpec("one", running=1),))
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))

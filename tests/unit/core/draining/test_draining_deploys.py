@@ -12,11 +12,11 @@ import pytest
 
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.core.dispatch.primary.dispatcher import CHECK_MS
-from zhero.core.draining.deadlines import DEADLINE_EXTENSION_MS
-from zhero.core.draining.successors import Successors
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
+from zhero._core.dispatch.primary.dispatcher import CHECK_MS
+from zhero._core.draining.deadlines import DEADLINE_EXTENSION_MS
+from zhero._core.draining.successors import Successors
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
 
 WITHIN_MS = 8_000
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.conversations import Node
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.requests import Leave, LeaveResult
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.requests import Leave, LeaveResult
+from zhero._model.schema.values import TaskSpec
 
 
 def node_with_blocked_jobs(limit: LimitSpec, count: int) -> Node:

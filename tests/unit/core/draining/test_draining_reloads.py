@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.local_server import LocalServer
 from tests.support.seeds import seeds_by_tier
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.events import PeerDied
-from zhero.core.schema.requests import AwaitResult, JobResult, Refused
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.events import PeerDied
+from zhero._model.schema.requests import AwaitResult, JobResult, Refused
+from zhero._model.schema.values import TaskSpec
 
 WORKER_COUNT = 3
 TTL_MS = 3_600_000

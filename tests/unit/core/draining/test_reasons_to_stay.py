@@ -1,8 +1,8 @@
 """A stopping node names the reason why it has not left yet."""
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.draining.reasons_to_stay import Stay
-from zhero.core.schema.requests import Leave, LeaveResult
+from zhero._core.draining.reasons_to_stay import Stay
+from zhero._model.schema.requests import Leave, LeaveResult
 
 
 def reasons_until_left(cluster, peer, call):

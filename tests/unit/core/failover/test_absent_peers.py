@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
-from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
-from zhero.core.schema.events import AtMostOnceJobsHeld
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ClusterStatus, GetStatus, RetryFailedJob
+from zhero._model.schema.events import AtMostOnceJobsHeld
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import JOIN_TIMEOUT_MS, Limits
+from zhero._model.schema.requests import ClusterStatus, GetStatus, RetryFailedJob
 
 HOUR_MS = 3_600_000
 

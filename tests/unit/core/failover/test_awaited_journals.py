@@ -3,12 +3,12 @@
 import pytest
 
 from tests.support.engine_cluster import Cluster, T
-from zhero.core.failover.awaited_journals import WAIT_MAX_MS
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.exports import BeginExport
-from zhero.core.schema.requests import CountJobs, Leave, LeaveResult, ListJobs, Refused
-from zhero.core.schema.values import TaskSpec
+from zhero._core.failover.awaited_journals import WAIT_MAX_MS
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.exports import BeginExport
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import CountJobs, Leave, LeaveResult, ListJobs, Refused
+from zhero._model.schema.values import TaskSpec
 
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))
 LIMITED = TaskSpec("limited", limits=(LimitSpec("limited", running=1),))

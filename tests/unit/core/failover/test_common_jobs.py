@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.limits import Limits
-from zhero.core.schema.ids import JobId, keyed_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._model.schema.ids import JobId, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, Enqueue
 
 COUNT = 100
 DAY_MS = 86_400_000

@@ -9,11 +9,11 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer
 from tests.support.pods import add_node, backups_of, job_count, settle
 from tests.support.seeds import seeds_by_tier
-from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
-from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
-from zhero.core.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
-from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.requests import Accepted, Leave, LeaveResult
+from zhero._core.failover.durable_owner import FULL_DISK_WAIT_MS
+from zhero._model.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
+from zhero._model.schema.journal import DiskFault
+from zhero._model.schema.limits import SUCCESSOR_WAIT_MS, Limits
+from zhero._model.schema.requests import Accepted, Leave, LeaveResult
 
 HOUR_MS = 3_600_000
 DRAIN_MS = 25_000

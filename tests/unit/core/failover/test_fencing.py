@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.failover.owner import SUPERSEDE_AFTER_MS
-from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
-from zhero.core.schema.members import ShardId
-from zhero.core.schema.messages import (
+from zhero._core.failover.owner import SUPERSEDE_AFTER_MS
+from zhero._core.replication.roles import Role
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import ShardId
+from zhero._model.schema.messages import (
     AppendEntries,
     CheckAssignments,
     Frame,

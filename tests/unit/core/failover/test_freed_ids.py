@@ -6,10 +6,10 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster, owner_of
-from zhero.codec.values import decode, encode
-from zhero.core.limits import Limits
-from zhero.core.schema.ids import keyed_id
-from zhero.core.schema.requests import (
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.ids import keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -20,9 +20,9 @@ from zhero.core.schema.requests import (
     NewStep,
     WakeJob,
 )
-from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
-from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
-from zhero.core.schema.workflows import StepSpec
+from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
+from zhero._model.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
+from zhero._model.schema.workflows import StepSpec
 
 FIRST = keyed_id("t", "visit")
 SMALL_PARTS = Limits(at_once_count=2, chunk_bytes=100)

@@ -9,20 +9,21 @@ from random import Random
 
 import pytest
 
+from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero import __version__
-from zhero.core.draining.successors import Successors
-from zhero.core.jobs import snapshot
-from zhero.core.limits import Limits
-from zhero.core.readiness import Readiness
-from zhero.core.schema.effects import Effect, Send
-from zhero.core.schema.events import JobFinished, PeerDied, PeerSuspected, Rejoined
-from zhero.core.schema.gossip import SyncMembers
-from zhero.core.schema.ids import JobId, NodeId, child_job_id
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame, HandoffChunk, HandoffRefused, Message, ShardMoved
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.draining.successors import Successors
+from zhero._core.replication.readiness import Readiness
+from zhero._core.shard import snapshot
+from zhero._model.schema.effects import Effect, Send
+from zhero._model.schema.events import JobFinished, PeerDied, PeerSuspected, Rejoined
+from zhero._model.schema.gossip import SyncMembers
+from zhero._model.schema.ids import JobId, NodeId, child_job_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.messages import Frame, HandoffChunk, HandoffRefused, Message, ShardMoved
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     NOTIFICATION_REF,
     Accepted,
     AwaitResult,
@@ -41,8 +42,7 @@ from zhero.core.schema.requests import (
     StopTask,
     Welcome,
 )
-from zhero.core.schema.values import SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status, TaskSpec
-from zhero.sim.environment.disk import SimDisk
+from zhero._model.schema.values import SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status, TaskSpec
 
 
 def living(cluster: Cluster) -> list[Peer]:

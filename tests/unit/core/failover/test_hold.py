@@ -10,20 +10,20 @@ from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
-from zhero.core.dispatch.failure_handlers import append_final
-from zhero.core.failover import placement
-from zhero.core.failover.hold import Hold, HoldReason
-from zhero.core.failover.hold_rules import release_answered, release_unjournaled
-from zhero.core.jobs import lineage
-from zhero.core.limits import Limits
-from zhero.core.membership import swim
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Adopted, CheckpointSaved, Done, Put, Replaced, RetryAt, TransferStarted
-from zhero.core.schema.events import JobsHeld
-from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
-from zhero.core.schema.values import LOST, JobState, Outcome, Status
+from zhero._core.dispatch.failure_handlers import append_final
+from zhero._core.failover import placement
+from zhero._core.failover.hold import Hold, HoldReason
+from zhero._core.failover.hold_rules import release_answered, release_unjournaled
+from zhero._core.membership import swim
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard import lineage
+from zhero._model.schema.entries import Adopted, CheckpointSaved, Done, Put, Replaced, RetryAt, TransferStarted
+from zhero._model.schema.events import JobsHeld
+from zhero._model.schema.ids import JobId, step_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
+from zhero._model.schema.values import LOST, JobState, Outcome, Status
 
 
 @pytest.fixture(autouse=True)

@@ -8,12 +8,12 @@ from itertools import permutations
 import pytest
 
 from tests.support.shard_logs import HEADER, merged, new_log
-from zhero.core.failover.hold import Hold, HoldReason
-from zhero.core.jobs.lineage import log_id_of
-from zhero.core.schema.entries import Assigned, Put, RetryAt
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.values import JobState, Outcome, Status
+from zhero._core.failover.hold import Hold, HoldReason
+from zhero._core.shard.lineage import log_id_of
+from zhero._model.schema.entries import Assigned, Put, RetryAt
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.values import JobState, Outcome, Status
 
 JOB = JobId(1)
 

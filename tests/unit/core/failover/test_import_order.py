@@ -8,13 +8,13 @@ import pytest
 from msgpack import packb
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.ids import JobId, keyed_id
-from zhero.core.schema.messages import HandoffAccepted, HandoffChunk
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave
-from zhero.core.schema.values import TaskSpec
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.ids import JobId, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import HandoffAccepted, HandoffChunk
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave
+from zhero._model.schema.values import TaskSpec
 
 COUNT = 150
 DELAY_MS = 5_000
@@ -94,7 +94,7 @@ def test_successor_accepts_a_job_before_the_last_part() -> None:
 @pytest.mark.parametrize("backups", [1, 2])
 @pytest.mark.parametrize("event", ["source dies", "successor dies", "source's deadline", "successor stops"])
 def test_each_job_runs_once_after_an_event_between_two_parts(event: str, backups: int, monkeypatch) -> None:
-    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
+    monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster = form("a", "b", "c", "d", backups=backups)
     source, successor, jobs = stop_owner(cluster)
     cluster.until(lambda: delayed_count(successor) >= COUNT // 2)

@@ -6,14 +6,14 @@ from dataclasses import replace
 from functools import partial
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, form_cluster
-from zhero.core.limits import Limits
-from zhero.core.schema.events import JobFinished, UnconfirmedRunsHeld
-from zhero.core.schema.gossip import MemberUpdates
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.members import MemberState, MemberUpdate
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryFailedJob
-from zhero.core.schema.values import JobState
+from zhero._model.schema.events import JobFinished, UnconfirmedRunsHeld
+from zhero._model.schema.gossip import MemberUpdates
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import MemberState, MemberUpdate
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryFailedJob
+from zhero._model.schema.values import JobState
 
 
 def partition(cluster: Cluster, *alone: str) -> None:

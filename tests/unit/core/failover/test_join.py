@@ -10,14 +10,14 @@ import pytest
 
 from tests.support.engine_cluster import ONCE, TICK, Cluster, T, form_cluster
 from tests.support.restarts import restart
-from zhero.core.limits import Limits
-from zhero.core.recovery import rebuild_shard
-from zhero.core.schema.entries import Put
-from zhero.core.schema.events import JobFinished
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.messages import Frame, ShardMoved
-from zhero.core.schema.requests import ActionResult, Leave, RetryFailedJob, StopTask
-from zhero.core.schema.values import Status
+from zhero._core.engine.recovery import rebuild_shard
+from zhero._model.schema.entries import Put
+from zhero._model.schema.events import JobFinished
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import Frame, ShardMoved
+from zhero._model.schema.requests import ActionResult, Leave, RetryFailedJob, StopTask
+from zhero._model.schema.values import Status
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])

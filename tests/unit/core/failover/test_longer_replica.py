@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from random import Random
 
+from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
 from tests.support.restarts import crash
-from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
-from zhero.core.schema.events import TakeoverCompleted
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.requests import Accepted
-from zhero.sim.environment.disk import SimDisk
+from zhero._core.replication.roles import Role
+from zhero._model.schema.events import TakeoverCompleted
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Accepted
 
 SLOW_MS = 60_000
 SMALL_DAMAGE_SEED = 1

@@ -10,14 +10,14 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
 from tests.support.losses import DEAD, LOSS, NO_BACKUPS, idle_cluster, lose
-from zhero.core.failover import loss_detection
-from zhero.core.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
-from zhero.core.membership.losses import LossList
-from zhero.core.membership.membership import Membership
-from zhero.core.schema.events import PeerDied, ShardLost
-from zhero.core.schema.members import ShardId
-from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
-from zhero.views.log import format_event
+from zhero._core.failover import loss_detection
+from zhero._core.membership.losses import LossList
+from zhero._core.membership.membership import Membership
+from zhero._model.schema.events import PeerDied, ShardLost
+from zhero._model.schema.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
+from zhero._model.schema.members import ShardId
+from zhero._model.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
+from zhero._model.views.log import format_event
 
 HOUR_MS = 3_600_000
 

@@ -6,16 +6,16 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
-from zhero.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_append, pack_entry
-from zhero.codec.values import decode, encode
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.continuations import FreshStart
-from zhero.core.schema.events import MessagesUnread
-from zhero.core.schema.ids import JobId, keyed_id
-from zhero.core.schema.mail import Letter, LetterKind
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, SaveCheckpoint, SendMail
-from zhero.core.schema.values import STEP_RECORD_PREFIX, SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status
+from zhero._model.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_append, pack_entry
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.continuations import FreshStart
+from zhero._model.schema.events import MessagesUnread
+from zhero._model.schema.ids import JobId, keyed_id
+from zhero._model.schema.mail import Letter, LetterKind
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, SaveCheckpoint, SendMail
+from zhero._model.schema.values import STEP_RECORD_PREFIX, SUCCEEDED, Disposition, Failure, Outcome, RunReport, Status
 
 CART = keyed_id("t", "cart")
 START = Enqueue("t", [(CART, NO_PARAMS)], keyed=True, key="cart")

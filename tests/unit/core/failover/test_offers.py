@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.draining.successors import Successors
-from zhero.core.limits import Limits
-from zhero.core.schema.messages import HandoffChunk, ShardMoved
-from zhero.core.schema.requests import Leave
+from zhero._core.draining.successors import Successors
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import HandoffChunk, ShardMoved
+from zhero._model.schema.requests import Leave
 
 
 def leave_to_paused_member(cluster: Cluster, source: Peer, successor: Peer) -> None:

@@ -6,8 +6,8 @@ from dataclasses import replace
 from functools import partial
 
 from tests.support.engine_cluster import TICK, form_cluster
-from zhero.core.schema.events import TakeoverCompleted
-from zhero.core.schema.messages import BackupList
+from zhero._model.schema.events import TakeoverCompleted
+from zhero._model.schema.messages import BackupList
 
 
 def backups_of(cluster, primary, name):

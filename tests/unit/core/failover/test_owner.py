@@ -8,18 +8,18 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
-from zhero.core.dispatch.shard_moves import ShardMoves
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.failover.owner import Ownership
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.log import LocalShards, ShardLog
-from zhero.core.schema.events import OwnerChanged
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
-from zhero.core.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk
-from zhero.core.schema.requests import ClusterStatus, GetStatus, Leave
+from zhero._core.dispatch.shard_moves import ShardMoves
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.failover.owner import Ownership
+from zhero._core.membership.member_list import MemberList
+from zhero._core.replication.log import LocalShards, ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.events import OwnerChanged
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
+from zhero._model.schema.messages import OwnerAnnouncement, ShardMoved, SnapshotChunk
+from zhero._model.schema.requests import ClusterStatus, GetStatus, Leave
 
 
 def owners(cluster: Cluster) -> set[str]:

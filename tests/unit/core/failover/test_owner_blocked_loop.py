@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
-from zhero.core.draining.deadlines import DEADLINE_EXTENSION_MS
-from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
-from zhero.core.failover.takeover import Takeover
-from zhero.core.replication.roles import Role
-from zhero.core.schema.entries import Done
-from zhero.core.schema.messages import ShardMoved
-from zhero.core.schema.requests import ActionResult, AwaitResult, CancelJob, JobResult, Leave
-from zhero.core.schema.values import Status
+from zhero._core.draining.deadlines import DEADLINE_EXTENSION_MS
+from zhero._core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
+from zhero._core.failover.takeover import Takeover
+from zhero._core.replication.roles import Role
+from zhero._model.schema.entries import Done
+from zhero._model.schema.messages import ShardMoved
+from zhero._model.schema.requests import ActionResult, AwaitResult, CancelJob, JobResult, Leave
+from zhero._model.schema.values import Status
 
 
 def block(cluster: Cluster, span_ms: int, *peers: Peer) -> None:

@@ -7,18 +7,18 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, T
-from zhero.core.failover.reconcile import merge
-from zhero.core.failover.schedule_merge import merge_schedules
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Adopted, MarkedFailed, Orphaned, Put, Revived
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult
-from zhero.core.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
-from zhero.core.schema.versions import NO_VERSION, Version
+from zhero._core.failover.reconcile import merge
+from zhero._core.failover.schedule_merge import merge_schedules
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Adopted, MarkedFailed, Orphaned, Put, Revived
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult
+from zhero._model.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
+from zhero._model.schema.versions import NO_VERSION, Version
 
 LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 

@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.schema.gossip import MemberUpdate, MemberUpdates
-from zhero.core.schema.members import MemberState
-from zhero.core.schema.messages import Frame, ShardMoved
-from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport
+from zhero._model.schema.gossip import MemberUpdate, MemberUpdates
+from zhero._model.schema.members import MemberState
+from zhero._model.schema.messages import Frame, ShardMoved
+from zhero._model.schema.values import SUCCEEDED, Disposition, RunReport
 
 
 def report_death(peer, sender):

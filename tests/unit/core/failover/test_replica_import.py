@@ -8,10 +8,10 @@ import pytest
 from msgpack import packb
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.failover.replica_import import COMMIT_WAIT_MS, JOB_CHUNK_FACTOR, UNCOMMITTED_MAX_COUNT
-from zhero.core.limits import MIB, Limits
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.journal import DiskFault, DiskUsage
+from zhero._core.failover.replica_import import COMMIT_WAIT_MS, JOB_CHUNK_FACTOR, UNCOMMITTED_MAX_COUNT
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.journal import DiskFault, DiskUsage
+from zhero._model.schema.limits import MIB, Limits
 
 COUNT = 400
 PARAMS = packb({"text": "x" * 1_000})

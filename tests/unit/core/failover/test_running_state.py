@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.schema.events import JobStarted
-from zhero.core.schema.requests import Leave, ListJobs
-from zhero.core.schema.values import JobState, ProgressReport
+from zhero._model.schema.events import JobStarted
+from zhero._model.schema.requests import Leave, ListJobs
+from zhero._model.schema.values import JobState, ProgressReport
 
 
 @pytest.mark.parametrize("ending", ["crash", "leave", "restart"])

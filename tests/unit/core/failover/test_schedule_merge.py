@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
-from zhero.core.schema.requests import ActionResult, StartTask, StopTask
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.requests import ActionResult, StartTask, StopTask
+from zhero._model.schema.values import TaskSpec
 
 SLOW = replace(TICK, frequency_ms=600_000)
 FAST = replace(TICK, version=1)

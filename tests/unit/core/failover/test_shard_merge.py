@@ -10,17 +10,17 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import MAIL, SPECS, live_jobs, prepared, replace_node
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
-from zhero.codec.values import encode
-from zhero.core.failover.shard_merge import ShardMerge
-from zhero.core.jobs import lineage
-from zhero.core.jobs.snapshot import export_all, export_lineage
-from zhero.core.limits import Limits
-from zhero.core.schema.entries import Put
-from zhero.core.schema.events import OwnerChanged
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import HandoffChunk
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.shard import lineage
+from zhero._core.shard.snapshot import export_all, export_lineage
+from zhero._model.codec.values import encode
+from zhero._model.schema.entries import Put
+from zhero._model.schema.events import OwnerChanged
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import HandoffChunk
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -30,7 +30,7 @@ from zhero.core.schema.requests import (
     Refused,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
+from zhero._model.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
 TOMBSTONES_EXPIRED_MS = 70_000
 SMALL_STEPS = Limits(at_once_count=4, chunk_bytes=128)

@@ -9,12 +9,12 @@ from operator import attrgetter
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.limits import Limits
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import HandoffAccepted, HandoffChunk, StartReplica
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, Leave
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import HandoffAccepted, HandoffChunk, StartReplica
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue, Leave
+from zhero._model.schema.values import TaskSpec
 
 COUNT = 200
 
@@ -99,7 +99,7 @@ def test_successor_is_killed_between_two_parts(backups: int) -> None:
 
 @pytest.mark.parametrize("backups", [1, 2])
 def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, monkeypatch) -> None:
-    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
+    monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster, _, successor, jobs = begin_handoff(backups)
     cluster.until(lambda: held(successor) >= COUNT // 2)
     cluster.kill(successor.name)
@@ -107,7 +107,7 @@ def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, 
 
 
 def test_source_that_returns_after_unlisted_jobs_have_run_does_not_repeat_them(monkeypatch) -> None:
-    monkeypatch.setattr("zhero.core.failover.shard_merge.MARKS_MAX_COUNT", 1)
+    monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster, source, successor, jobs = begin_handoff(1, disks=True)
     cluster.until(lambda: held(successor) >= COUNT // 2)
     cluster.kill(source.name)

@@ -1,9 +1,9 @@
 """A node that has left starts no replica, and so must ignore the entries that would have continued it."""
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.schema.events import PeerMisbehaved
-from zhero.core.schema.messages import AppendEntries, Frame, StartReplica
-from zhero.core.schema.requests import Leave
+from zhero._model.schema.events import PeerMisbehaved
+from zhero._model.schema.messages import AppendEntries, Frame, StartReplica
+from zhero._model.schema.requests import Leave
 
 
 def test_node_that_has_left_ignores_the_stream_of_a_new_replica():

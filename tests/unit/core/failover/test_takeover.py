@@ -9,12 +9,12 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
-from zhero.core.limits import Limits
-from zhero.core.schema.events import JobFinished, OwnerChanged, TakeoverCompleted
-from zhero.core.schema.ids import JobId, child_job_id
-from zhero.core.schema.messages import ActiveAssignments
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._model.schema.events import JobFinished, OwnerChanged, TakeoverCompleted
+from zhero._model.schema.ids import JobId, child_job_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import ActiveAssignments
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     AwaitResult,
     CountJobs,
@@ -27,8 +27,8 @@ from zhero.core.schema.requests import (
     ListJobs,
     Refused,
 )
-from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
-from zhero.core.schema.waits import Blocker
+from zhero._model.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
+from zhero._model.schema.waits import Blocker
 
 
 def survivors(cluster: Cluster) -> list[Peer]:

@@ -7,13 +7,13 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
 from tests.unit.core.failover.test_mail_merge import accept, both_directions, heal, message, succeed
-from zhero.core.jobs.shard import Shard
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.events import MessagesUnread
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import Frame, TransferJobs
-from zhero.core.schema.requests import ActionResult, SaveCheckpoint, SendMail
-from zhero.core.schema.values import Disposition, Outcome, RunReport, Status
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.events import MessagesUnread
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.messages import Frame, TransferJobs
+from zhero._model.schema.requests import ActionResult, SaveCheckpoint, SendMail
+from zhero._model.schema.values import Disposition, Outcome, RunReport, Status
 
 LIMITED = replace(T, version=1, limits=(LimitSpec("t()", running=1),))
 both_primaries = pytest.mark.parametrize("is_primary_first", [True, False])

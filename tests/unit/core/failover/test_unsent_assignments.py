@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.codec import values as codec
-from zhero.core.limits import LARGE_BYTES
-from zhero.core.schema.requests import Leave
+from zhero._model.codec import values as codec
+from zhero._model.schema.limits import LARGE_BYTES
+from zhero._model.schema.requests import Leave
 
 PARAMS = codec.encode({"data": bytes(LARGE_BYTES)}, "params")
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.failover.recovery_query import RecoveryQuery
-from zhero.core.failover.workers import adopt_reported, requeue_jobs_of
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Assigned, BroadcastStarted, Put
-from zhero.core.schema.ids import JobId, NodeId, child_job_id
-from zhero.core.schema.members import Incarnation, MemberState, ShardId
-from zhero.core.schema.messages import ActiveAssignment
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
-from zhero.core.schema.values import JobState, Run, Status, TaskSpec
+from zhero._core.failover.recovery_query import RecoveryQuery
+from zhero._core.failover.workers import adopt_reported, requeue_jobs_of
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Assigned, BroadcastStarted, Put
+from zhero._model.schema.ids import JobId, NodeId, child_job_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation, MemberState, ShardId
+from zhero._model.schema.messages import ActiveAssignment
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
+from zhero._model.schema.values import JobState, Run, Status, TaskSpec
 
 PRIMARY, WORKER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 JOB = JobId(7)

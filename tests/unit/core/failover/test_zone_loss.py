@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.engine_cluster import Cluster
 from tests.support.pods import add_node, job_count, settle
-from zhero.core.limits import Limits
-from zhero.core.schema.events import OwnerChanged
-from zhero.core.schema.requests import Leave
+from zhero._model.schema.events import OwnerChanged
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Leave
 
 HOUR_MS = 3_600_000
 

@@ -9,11 +9,11 @@ from functools import partial
 from msgpack import packb
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.journal import compaction, writer
-from zhero.core.limits import MIB
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.journal import DiskFault, DiskUsage
-from zhero.core.schema.requests import Accepted, Refusal
+from zhero._core.journal import compaction, writer
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.journal import DiskFault, DiskUsage
+from zhero._model.schema.limits import MIB
+from zhero._model.schema.requests import Accepted, Refusal
 
 JOB_BYTES = 20_000
 LATER_MS = 20_000

@@ -5,11 +5,11 @@ import pickle
 import pytest
 
 from tests.support.engine_cluster import Peer, T, form_cluster
-from zhero.core.limits import Limits
-from zhero.core.recovery import rebuild_shard
-from zhero.core.rules.erasures import Erasures
-from zhero.core.schema.journal import DiskFault, DiskUsage
-from zhero.core.schema.requests import CancelJob
+from zhero._core.engine.recovery import rebuild_shard
+from zhero._model.rules.erasures import Erasures
+from zhero._model.schema.journal import DiskFault, DiskUsage
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import CancelJob
 
 MARKER = b"secret of a tenant"
 
@@ -33,7 +33,7 @@ def stored_bytes(peer: Peer) -> bytes:
 
 
 def test_scrub_removes_cancelled_jobs_from_all_segments_and_keeps_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.journal.scrub.PART_BYTES", 1_000)
+    monkeypatch.setattr("zhero._core.journal.scrub.PART_BYTES", 1_000)
     cluster = form_cluster("a", "b", run_duration_ms=1, disks=True)
     a, b = cluster.peers.values()
     finished = a.put("t", 50)

@@ -8,15 +8,15 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.core.draining.deadlines import STOP_MS
-from zhero.core.limits import Limits
-from zhero.core.recovery import rebuild_shard
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.events import DiskFailed
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.requests import Accepted, CancelJob, Leave, LeaveResult, Refusal
-from zhero.core.schema.values import TaskSpec
+from zhero._core.draining.deadlines import STOP_MS
+from zhero._core.engine.recovery import rebuild_shard
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.events import DiskFailed
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.journal import DiskFault
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Accepted, CancelJob, Leave, LeaveResult, Refusal
+from zhero._model.schema.values import TaskSpec
 
 LIMITS = Limits(keeps_ready_jobs=False)
 

@@ -5,12 +5,12 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, T, form_cluster
-from zhero.core.membership.departures import RESULTS_MAX_BYTES, final_report
-from zhero.core.schema.events import PeerDied, PeerLeft
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.members import NO_PRIMARY
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import Disposition, Failure, Outcome, RunReport, Status
+from zhero._core.membership.departures import RESULTS_MAX_BYTES, final_report
+from zhero._model.schema.events import PeerDied, PeerLeft
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.members import NO_PRIMARY
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import Disposition, Failure, Outcome, RunReport, Status
 
 
 def test_node_that_has_left_admits_no_node():

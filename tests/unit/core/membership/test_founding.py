@@ -8,16 +8,16 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
-from zhero.core.limits import JOIN_TIMEOUT_MS, SOLO_AFTER_MS, Limits
-from zhero.core.membership.founding import UNRESOLVED
-from zhero.core.membership.joining import ABSENT_SEED_RETRY_MS
-from zhero.core.schema.events import Joined, SeedsSilent
-from zhero.core.schema.gossip import SyncMembers
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.members import MemberState, MemberUpdate
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue
+from zhero._core.membership.founding import UNRESOLVED
+from zhero._core.membership.joining import ABSENT_SEED_RETRY_MS
+from zhero._model.schema.events import Joined, SeedsSilent
+from zhero._model.schema.gossip import SyncMembers
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import JOIN_TIMEOUT_MS, SOLO_AFTER_MS, Limits
+from zhero._model.schema.members import MemberState, MemberUpdate
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, Enqueue
 
 WITH_JOIN = Limits(join_timeout_ms=JOIN_TIMEOUT_MS)
 

@@ -7,15 +7,15 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
-from zhero.core.membership.link import ACK_DELAY_MS, COLLECT_DIVISOR, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
-from zhero.core.schema.effects import Send
-from zhero.core.schema.gossip import Ping, Pong
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import Frame, Message, ReportsAcked
-from zhero.core.schema.requests import CountJobs, JobCounts
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.membership.link import ACK_DELAY_MS, COLLECT_DIVISOR, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
+from zhero._model.schema.effects import Send
+from zhero._model.schema.gossip import Ping, Pong
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import LINK_FRAME_BYTES, PROFILES
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import Frame, Message, ReportsAcked
+from zhero._model.schema.requests import CountJobs, JobCounts
 
 LAN = PROFILES["lan"]
 FAST_RESEND_MS = LAN.resend_ms // FAST_RESEND_DIVISOR

@@ -8,17 +8,17 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero import __version__
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.limits import PROFILES, Limits
-from zhero.core.membership.majority import Majority
-from zhero.core.membership.member_list import MemberList
-from zhero.core.membership.voters import DEAD_VOTER_RETENTION_MS
-from zhero.core.schema.events import MajorityLost, MajorityRegained
-from zhero.core.schema.gossip import Pong
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
-from zhero.core.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
-from zhero.core.schema.values import TaskSpec
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._core.membership.majority import Majority
+from zhero._core.membership.member_list import MemberList
+from zhero._core.membership.voters import DEAD_VOTER_RETENTION_MS
+from zhero._model.schema.events import MajorityLost, MajorityRegained
+from zhero._model.schema.gossip import Pong
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.limits import PROFILES, Limits
+from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
+from zhero._model.schema.requests import Accepted, ClusterStatus, GetStatus, Leave, Refusal, Refused
+from zhero._model.schema.values import TaskSpec
 
 MAJORITY = Limits(majority=True)
 LAN = PROFILES["lan"]

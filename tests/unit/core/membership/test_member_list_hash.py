@@ -1,8 +1,8 @@
 """The task table hash, which members of different releases compare."""
 
-from zhero.core.membership.member_list import hash_task_table
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.values import Pause, TaskSpec
+from zhero._core.membership.member_list import hash_task_table
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.values import Pause, TaskSpec
 
 
 def test_hash_of_task_options_stays_the_same_across_releases() -> None:

@@ -8,8 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
-from zhero.core.schema.events import (
+from zhero._model.schema.events import (
     DeathCause,
     IdentityTaken,
     Joined,
@@ -23,12 +22,13 @@ from zhero.core.schema.events import (
     Rejoined,
     SuspicionCleared,
 )
-from zhero.core.schema.gossip import IndirectProbe, MemberUpdates, Ping, SyncMembers
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._model.schema.gossip import IndirectProbe, MemberUpdates, Ping, SyncMembers
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
+from zhero._model.schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     AwaitResult,
     ClusterStatus,
@@ -43,7 +43,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     ListJobs,
 )
-from zhero.core.schema.values import SUCCEEDED, Disposition, JobState, RunReport, TaskSpec
+from zhero._model.schema.values import SUCCEEDED, Disposition, JobState, RunReport, TaskSpec
 
 LAN = PROFILES["lan"]
 HELLO = TaskSpec("hello")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.limits import PROFILES, SOLO_AFTER_MS
-from zhero.core.membership.founding import BOOTSTRAP_DELAY_MS
-from zhero.core.membership.member_list import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
-from zhero.core.schema.events import Joined, PeerDied
-from zhero.core.schema.gossip import GetTaskTable, MemberUpdates, SyncMembers, TaskTable
-from zhero.core.schema.requests import Accepted
-from zhero.core.schema.values import TaskSpec
+from zhero._core.membership.founding import BOOTSTRAP_DELAY_MS
+from zhero._core.membership.member_list import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
+from zhero._model.schema.events import Joined, PeerDied
+from zhero._model.schema.gossip import GetTaskTable, MemberUpdates, SyncMembers, TaskTable
+from zhero._model.schema.limits import PROFILES, SOLO_AFTER_MS
+from zhero._model.schema.requests import Accepted
+from zhero._model.schema.values import TaskSpec
 
 LAN = PROFILES["lan"]
 

@@ -10,11 +10,11 @@ from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_o
 from tests.support.exports import other_than_owner
 from tests.support.limits import WORKS_MS, max_concurrency, params_for
 from tests.support.overrides import CHARGE, SYNC, key, listing, running_values, set_for_customers, stored
-from zhero.core.limits import OVERRIDES_PAGE_COUNT
-from zhero.core.schema.events import PeerMisbehaved
-from zhero.core.schema.messages import Frame
-from zhero.core.schema.overrides import GetOverrides, LimitOverride, OverrideUpdates, SetLimit
-from zhero.core.schema.requests import ActionResult, Leave
+from zhero._model.schema.events import PeerMisbehaved
+from zhero._model.schema.limits import OVERRIDES_PAGE_COUNT
+from zhero._model.schema.messages import Frame
+from zhero._model.schema.overrides import GetOverrides, LimitOverride, OverrideUpdates, SetLimit
+from zhero._model.schema.requests import ActionResult, Leave
 
 SPECS = (T, SYNC, CHARGE)
 DONE = ActionResult(True)

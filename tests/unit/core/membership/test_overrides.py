@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
-from zhero.core.membership import overrides
-from zhero.core.membership.overrides import Overrides
-from zhero.core.schema.overrides import LimitOverride
+from zhero._core.membership import overrides
+from zhero._core.membership.overrides import Overrides
+from zhero._model.schema.overrides import LimitOverride
 
 NOW_MS = 1_000
 

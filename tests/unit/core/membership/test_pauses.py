@@ -6,13 +6,13 @@ import pytest
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, T, form_cluster
-from zhero.codec.matching import matches
-from zhero.codec.values import encode
-from zhero.core.api.tasks import REMIND_MS
-from zhero.core.membership.pauses import Pauses
-from zhero.core.schema.events import OccurrenceSkipped, TaskPaused
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.calls.tasks import REMIND_MS
+from zhero._core.membership.pauses import Pauses
+from zhero._model.codec.matching import matches
+from zhero._model.codec.values import encode
+from zhero._model.schema.events import OccurrenceSkipped, TaskPaused
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     ActionResult,
     CancelJob,
     ClusterStatus,
@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import Disposition, Pause, TaskSpec
+from zhero._model.schema.values import Disposition, Pause, TaskSpec
 
 START_MS = 1_790_000_012_345
 MAIL, OTHER = TaskSpec("mail"), TaskSpec("other")

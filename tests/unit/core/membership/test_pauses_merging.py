@@ -6,9 +6,9 @@ from itertools import permutations
 
 import pytest
 
-from zhero.core.limits import PAUSES_MAX_COUNT
-from zhero.core.membership.pauses import Pauses
-from zhero.core.schema.values import Pause
+from zhero._core.membership.pauses import Pauses
+from zhero._model.schema.limits import PAUSES_MAX_COUNT
+from zhero._model.schema.values import Pause
 
 YEAR_MS = 365 * 24 * 3600 * 1000
 OLD_PAUSE = Pause("mail", at_ms=1_000)

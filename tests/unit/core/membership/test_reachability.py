@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
-from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
-from zhero.core.schema.events import PeerUnreachable
-from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Stats
+from zhero._model.schema.events import PeerUnreachable
+from zhero._model.schema.limits import JOIN_TIMEOUT_MS, Limits
+from zhero._model.schema.requests import ClusterStatus, GetStats, GetStatus, Stats
 
 
 def reports(peer: Peer) -> list[tuple[str, bool]]:

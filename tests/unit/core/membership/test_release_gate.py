@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.schema.events import PeerJoined, PeerMisbehaved, PeerOutdated, Rejoined
-from zhero.core.schema.gossip import MemberUpdates, SyncMembers
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
-from zhero.core.schema.messages import Frame, Message, Rejected
-from zhero.core.schema.requests import (
+from zhero._model.schema.events import PeerJoined, PeerMisbehaved, PeerOutdated, Rejoined
+from zhero._model.schema.gossip import MemberUpdates, SyncMembers
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
+from zhero._model.schema.messages import Frame, Message, Rejected
+from zhero._model.schema.requests import (
     ActionResult,
     Hello,
     Leave,
@@ -23,8 +23,8 @@ from zhero.core.schema.requests import (
     SaveCheckpoint,
     Welcome,
 )
-from zhero.core.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX
-from zhero.views.log import UNTRUSTED_MAX_LENGTH
+from zhero._model.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX
+from zhero._model.views.log import UNTRUSTED_MAX_LENGTH
 
 
 def update_of(

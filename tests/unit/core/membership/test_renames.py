@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.membership.renames import Renames, under_old_name
-from zhero.core.schema.values import TaskSpec
+from zhero._core.membership.renames import Renames, under_old_name
+from zhero._model.schema.values import TaskSpec
 
 
 def table(name: str, *earlier: str) -> dict[str, TaskSpec]:

@@ -1,8 +1,8 @@
 """A member that sends heartbeats but answers no requests is reported; a blocked event loop is not."""
 
 from tests.support.engine_cluster import Cluster
-from zhero.core.schema.events import PeerUnresponsive
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.events import PeerUnresponsive
+from zhero._model.schema.values import TaskSpec
 
 
 def pair():

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from tests.support.engine_cluster import Cluster, form_cluster
-from zhero.core.limits import PROFILES
-from zhero.core.membership.verdicts import ANNOUNCER_COUNT
-from zhero.core.schema.events import PeerDied
-from zhero.core.schema.gossip import IndirectPing, MemberUpdates
-from zhero.core.schema.members import MemberState, MemberUpdate
-from zhero.core.schema.messages import Frame
+from zhero._core.membership.verdicts import ANNOUNCER_COUNT
+from zhero._model.schema.events import PeerDied
+from zhero._model.schema.gossip import IndirectPing, MemberUpdates
+from zhero._model.schema.limits import PROFILES
+from zhero._model.schema.members import MemberState, MemberUpdate
+from zhero._model.schema.messages import Frame
 
 LAN = PROFILES["lan"]
 DETECTION_MS = LAN.silence_ms + LAN.ping_ms + LAN.suspicion_ms

@@ -7,15 +7,15 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero.core.replication.roles import BackupRole
-from zhero.core.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
-from zhero.core.schema.events import PeerMisbehaved
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import AppendEntries, Frame, Message, ReplicaAck, ShardMoved, SnapshotChunk
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, Header
+from zhero._core.replication.roles import BackupRole
+from zhero._model.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
+from zhero._model.schema.events import PeerMisbehaved
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import AppendEntries, Frame, Message, ReplicaAck, ShardMoved, SnapshotChunk
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.records import Chunk
+from zhero._model.schema.values import SUCCEEDED, Header
 
 T = Header("t")
 J = JobId(9 << 64)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from zhero.core.jobs.lineage import LOGS_MAX_COUNT
-from zhero.core.replication.handed_off import HANDED_OFF_MAX_COUNT, HandedOffLogs
+from zhero._core.replication.handed_off import HANDED_OFF_MAX_COUNT, HandedOffLogs
+from zhero._core.shard.lineage import LOGS_MAX_COUNT
 
 
 def test_copy_is_outdated_unless_it_includes_the_destination() -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import count
 
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Entry, Put
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.values import Header
+from zhero._core.replication.log import ShardLog
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Entry, Put
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.values import Header
 
 ME = Incarnation(NodeId(b"m" * 16), 1, 0)
 HEADER = Header("t")

@@ -10,13 +10,13 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, T, form_cluster
 from tests.support.replication import backup_names, backup_of, cluster_with_slotless_primary
-from zhero.core.limits import Limits
-from zhero.core.schema.entries import Done, Put
-from zhero.core.schema.events import Degraded, PeerDied
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import AppendEntries, ReplicaAck, RunsFinished, SnapshotChunk, StartReplica
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._model.schema.entries import Done, Put
+from zhero._model.schema.events import Degraded, PeerDied
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import AppendEntries, ReplicaAck, RunsFinished, SnapshotChunk, StartReplica
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     AwaitResult,
     CancelJob,
@@ -28,7 +28,7 @@ from zhero.core.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero.core.schema.values import JobState, TaskSpec
+from zhero._model.schema.values import JobState, TaskSpec
 
 
 def test_job_is_accepted_and_started_only_after_replication() -> None:

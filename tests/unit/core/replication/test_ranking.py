@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
 from tests.support.pods import add_node, backups_of, job_count, settle
-from zhero.core.limits import Limits
-from zhero.core.replication.ranking import AVOID_MS, SILENT_MS, STALLED_MS
-from zhero.core.schema.events import PeerDied
-from zhero.core.schema.messages import StartReplica
-from zhero.core.schema.requests import Accepted
+from zhero._core.replication.ranking import AVOID_MS, SILENT_MS, STALLED_MS
+from zhero._model.schema.events import PeerDied
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import StartReplica
+from zhero._model.schema.requests import Accepted
 
 HOUR_MS = 3_600_000
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.jobs.shard import Shard
-from zhero.core.limits import Limits
-from zhero.core.membership.shutdown import Shutdown, Stage
-from zhero.core.replication.log import ShardLog
-from zhero.core.replication.roles import TRANSITIONS, BackupRole, Role
-from zhero.core.schema.entries import Put
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.values import Header
-from zhero.errors import Bug
+from zhero._core.membership.shutdown import Shutdown, Stage
+from zhero._core.replication.log import ShardLog
+from zhero._core.replication.roles import TRANSITIONS, BackupRole, Role
+from zhero._core.shard.shard import Shard
+from zhero._model.schema.entries import Put
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.values import Header
+from zhero._system.errors import Bug
 
 
 def log_with(role: Role) -> ShardLog:

@@ -9,22 +9,22 @@ from random import Random
 
 import pytest
 
-from zhero.codec import frames as wire
-from zhero.codec import packets
-from zhero.codec.large_values import SHARED_BYTES, new_shared_id, with_references
-from zhero.core.limits import MIB
-from zhero.core.schema.entries import Put
-from zhero.core.schema.gossip import Ping
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import AppendEntries, Frame, Message, NoWork
-from zhero.core.schema.requests import ClientResponse, JobResult
-from zhero.core.schema.values import Header, Outcome, Status
-from zhero.runtime import payload_registry
-from zhero.runtime.network import exchange
-from zhero.runtime.network.downloads import CHUNK_BYTES, RECEIVING_MAX_BYTES, WINDOW_BYTES
-from zhero.runtime.network.exchange import PayloadExchange
-from zhero.runtime.payload_registry import PayloadRegistry
+from zhero._model.codec import frames as wire
+from zhero._model.codec import packets
+from zhero._model.codec.large_values import SHARED_BYTES, new_shared_id, with_references
+from zhero._model.schema.entries import Put
+from zhero._model.schema.gossip import Ping
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import MIB
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import AppendEntries, Frame, Message, NoWork
+from zhero._model.schema.requests import ClientResponse, JobResult
+from zhero._model.schema.values import Header, Outcome, Status
+from zhero._runtime import payload_registry
+from zhero._runtime.network import exchange
+from zhero._runtime.network.downloads import CHUNK_BYTES, RECEIVING_MAX_BYTES, WINDOW_BYTES
+from zhero._runtime.network.exchange import PayloadExchange
+from zhero._runtime.payload_registry import PayloadRegistry
 
 TAG = wire.cluster_tag("exchange-test")
 SENDER, RECEIVER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))

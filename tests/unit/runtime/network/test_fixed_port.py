@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.support.ports import free_port
-from zhero.errors import BindFailed
-from zhero.runtime.network.fixed_port import open_when_port_is_free
+from zhero._runtime.network.fixed_port import open_when_port_is_free
+from zhero._system.errors import BindFailed
 
 
 async def refuse(stack: AsyncExitStack) -> None:

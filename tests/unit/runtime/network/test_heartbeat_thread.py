@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 import zmq
 
-from zhero.cluster.secrets import PLAIN
-from zhero.codec import frames as wire
-from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame
-from zhero.runtime.network.authenticator import Authenticator
-from zhero.runtime.network.heartbeat_thread import HeartbeatThread
-from zhero.runtime.network.heartbeats import HeartbeatPublisher
-from zhero.runtime.network.sockets import ZmqContext, new_context
+from zhero._model.codec import frames as wire
+from zhero._model.schema.gossip import Heartbeat
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.messages import Frame
+from zhero._runtime.discovery.secrets import PLAIN
+from zhero._runtime.network.authenticator import Authenticator
+from zhero._runtime.network.heartbeat_thread import HeartbeatThread
+from zhero._runtime.network.heartbeats import HeartbeatPublisher
+from zhero._runtime.network.sockets import ZmqContext, new_context
 
 TIMEOUT_S = 20.0
 LOGGER = logging.getLogger("zhero.test")

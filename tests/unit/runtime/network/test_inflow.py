@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from zhero.runtime.network import inflow
-from zhero.runtime.network.inflow import Inflow
+from zhero._runtime.network import inflow
+from zhero._runtime.network.inflow import Inflow
 
 counts_bytes = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes of a connection")
 TIMEOUT_S = 10.0

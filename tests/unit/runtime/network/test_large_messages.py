@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from zhero.core.limits import FRAME_MAX_BYTES
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, ShardId
-from zhero.core.schema.messages import RunsFinished
-from zhero.core.schema.requests import Accepted, ClientResponse, Refusal, Refused
-from zhero.core.schema.values import Disposition, Outcome, RunReport, Status
-from zhero.runtime.network.large_messages import substitute_for
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.limits import FRAME_MAX_BYTES
+from zhero._model.schema.members import Incarnation, ShardId
+from zhero._model.schema.messages import RunsFinished
+from zhero._model.schema.requests import Accepted, ClientResponse, Refusal, Refused
+from zhero._model.schema.values import Disposition, Outcome, RunReport, Status
+from zhero._runtime.network.large_messages import substitute_for
 
 
 def test_answer_becomes_a_refusal() -> None:

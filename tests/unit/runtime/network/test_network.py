@@ -16,16 +16,16 @@ import pytest
 from tests.support.network import open_network
 from tests.support.ports import free_port
 from tests.support.waiting import until
-from zhero.cluster.cluster import Cluster
-from zhero.cluster.directory import Directory, parse_endpoint
-from zhero.cluster.discovery import LocalDiscovery
-from zhero.cluster.secrets import Secret
-from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
-from zhero.core.schema.gossip import Heartbeat, Ping
-from zhero.core.schema.members import MemberInfo, ProbeResult
-from zhero.core.schema.messages import Frame
-from zhero.errors import BindFailed, RuntimeDirInvalid
-from zhero.runtime.network import network as module
+from zhero._model.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
+from zhero._model.schema.gossip import Heartbeat, Ping
+from zhero._model.schema.members import MemberInfo, ProbeResult
+from zhero._model.schema.messages import Frame
+from zhero._runtime.discovery.cluster import Cluster
+from zhero._runtime.discovery.directory import Directory, parse_endpoint
+from zhero._runtime.discovery.discovery import LocalDiscovery
+from zhero._runtime.discovery.secrets import Secret
+from zhero._runtime.network import network as module
+from zhero._system.errors import BindFailed, RuntimeDirInvalid
 
 TIMEOUT_S = 15.0
 
@@ -224,7 +224,7 @@ def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monk
 
 
 def test_runtime_directory_is_scanned_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.cluster.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
+    monkeypatch.setattr("zhero._runtime.discovery.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
     threads: list[threading.Thread] = []
 
     async def main() -> None:
@@ -240,7 +240,7 @@ def test_runtime_directory_is_scanned_outside_the_event_loop(monkeypatch: pytest
 def test_node_that_closes_during_a_scan_leaves_no_registration_and_no_thread(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zhero.cluster.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
+    monkeypatch.setattr("zhero._runtime.discovery.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
     threads: list[threading.Thread] = []
     is_withdrawn, withdraw = threading.Event(), LocalDiscovery.withdraw
 

@@ -10,8 +10,8 @@ import zmq.backend
 
 from tests.support.network import open_network
 from tests.support.waiting import until
-from zhero.core.schema.effects import Connect, Send
-from zhero.runtime.network.nonblocking import PyzmqCalls, choose_calls
+from zhero._model.schema.effects import Connect, Send
+from zhero._runtime.network.nonblocking import PyzmqCalls, choose_calls
 
 
 @pytest.fixture(params=[PyzmqCalls, choose_calls])

@@ -18,22 +18,22 @@ import zmq
 
 from tests.support.ports import free_port
 from tests.support.waiting import until
-from zhero.cluster.directory import parse_endpoint
-from zhero.cluster.secrets import PLAIN, Keyring, generate, keys_of
-from zhero.codec import frames as wire
-from zhero.core.limits import FRAME_MAX_BYTES, LINK_FRAME_BYTES
-from zhero.core.schema.gossip import Heartbeat, Ping, Pong
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo
-from zhero.core.schema.messages import Frame, Message, Rejected
-from zhero.core.schema.requests import ClientRequest, Hello, StopTask
-from zhero.errors import BindFailed
-from zhero.runtime.network import heartbeats as heartbeat_endpoint
-from zhero.runtime.network import peers, sockets
-from zhero.runtime.network.connection import ClientConnection
-from zhero.runtime.network.peers import TEMPORARY_CONNECTIONS_MAX_COUNT
-from zhero.runtime.network.sockets import MESSAGE_MAX_BYTES, new_context
-from zhero.runtime.network.transport import Transport
+from zhero._model.codec import frames as wire
+from zhero._model.schema.gossip import Heartbeat, Ping, Pong
+from zhero._model.schema.ids import NodeId
+from zhero._model.schema.limits import FRAME_MAX_BYTES, LINK_FRAME_BYTES
+from zhero._model.schema.members import Incarnation, MemberInfo
+from zhero._model.schema.messages import Frame, Message, Rejected
+from zhero._model.schema.requests import ClientRequest, Hello, StopTask
+from zhero._runtime.discovery.directory import parse_endpoint
+from zhero._runtime.discovery.secrets import PLAIN, Keyring, generate, keys_of
+from zhero._runtime.network import heartbeats as heartbeat_endpoint
+from zhero._runtime.network import peers, sockets
+from zhero._runtime.network.connection import ClientConnection
+from zhero._runtime.network.peers import TEMPORARY_CONNECTIONS_MAX_COUNT
+from zhero._runtime.network.sockets import MESSAGE_MAX_BYTES, new_context
+from zhero._runtime.network.transport import Transport
+from zhero._system.errors import BindFailed
 
 CLUSTER = "transport-test"
 TAG = wire.cluster_tag(CLUSTER)

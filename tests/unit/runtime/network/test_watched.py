@@ -9,7 +9,7 @@ import pytest
 import zmq
 
 from tests.support.waiting import until
-from zhero.runtime.network.watched import WatchedSocket
+from zhero._runtime.network.watched import WatchedSocket
 
 
 @contextlib.contextmanager
@@ -83,7 +83,7 @@ def test_turns_grow_only_while_a_backlog_lasts(monkeypatch):
     received = []
     clock = SimpleNamespace(monotonic=lambda: 0.003 * len(received))  # Each message takes 3 ms.
     clock.thread_time = clock.monotonic
-    monkeypatch.setattr("zhero.runtime.network.watched.time", clock)
+    monkeypatch.setattr("zhero._runtime.network.watched.time", clock)
 
     def messages_per_turn(watched, sender):
         for _ in range(400):
@@ -108,7 +108,7 @@ def test_waiting_for_the_gil_does_not_use_up_a_turn(monkeypatch):
     received = []
     # Each message takes 0.1 ms of CPU time, and then another thread holds the GIL for 200 ms.
     clock = SimpleNamespace(monotonic=lambda: 0.2 * len(received), thread_time=lambda: 0.0001 * len(received))
-    monkeypatch.setattr("zhero.runtime.network.watched.time", clock)
+    monkeypatch.setattr("zhero._runtime.network.watched.time", clock)
 
     async def scenario():
         with connected(received.append) as (watched, sender):

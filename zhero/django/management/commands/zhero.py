@@ -3,17 +3,15 @@
 import logging
 from typing import Any
 
-from zhero.django.backend import Backend, configured_processes
-from zhero.django.contract import BaseCommand, CommandError, task_backends
-from zhero.django.process import import_urlconf
-from zhero.errors import ConfigError
-from zhero.hosting.console_log import add_level_option, console_log, level_number, set_levels
-from zhero.hosting.reloading import restart_after_edits
-from zhero.hosting.serving import run
-from zhero.settings.process_kind import is_reloaded
-from zhero.system.init_process import continue_below_init
-
-from ...backend import process_for
+from zhero._api.hosting.console_log import add_level_option, console_log, level_number, set_levels
+from zhero._api.hosting.reloading import restart_after_edits
+from zhero._api.hosting.serving import run
+from zhero._integrations.django.backend import Backend, configured_processes, process_for
+from zhero._integrations.django.contract import BaseCommand, CommandError, task_backends
+from zhero._integrations.django.process import import_urlconf
+from zhero._runtime.settings.process_kind import is_reloaded
+from zhero._system.errors import ConfigError
+from zhero._system.os.init_process import continue_below_init
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.support.shard_logs import HEADER, new_log
-from zhero.core.dispatch.primary.assignment_checks import AssignmentChecks
-from zhero.core.effect_buffer import EffectBuffer
-from zhero.core.schema.entries import Assigned, Orphaned, Put, Unassigned
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
+from zhero._core.dispatch.primary.assignment_checks import AssignmentChecks
+from zhero._core.effects.buffer import EffectBuffer
+from zhero._model.schema.entries import Assigned, Orphaned, Put, Unassigned
+from zhero._model.schema.ids import JobId, NodeId
+from zhero._model.schema.members import Incarnation
 
 JOB = JobId(1)
 WORKER = Incarnation(NodeId(b"w" * 16), 1, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, T, form_cluster
-from zhero.core.dispatch.primary.balancing import PoolUsage
+from zhero._core.dispatch.primary.balancing import PoolUsage
 
 QUEUES = {"default": 2, "video": 1}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.conversations import Node
-from zhero.core.schema.values import Disposition, TaskSpec
+from zhero._model.schema.values import Disposition, TaskSpec
 
 MAIL, SMS = TaskSpec("mail"), TaskSpec("sms")
 

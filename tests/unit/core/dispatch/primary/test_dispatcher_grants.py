@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.requests import Accepted, AwaitResult
-from zhero.core.schema.stored_as_jobs import TAKE_TASK_PREFIX
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.requests import Accepted, AwaitResult
+from zhero._model.schema.stored_as_jobs import TAKE_TASK_PREFIX
+from zhero._model.schema.values import TaskSpec
 
 
 @pytest.mark.parametrize("starts", [1, 5])

@@ -8,17 +8,17 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
-from zhero.codec.values import decode, encode
-from zhero.core.dispatch.workflows import runner as flows
-from zhero.core.dispatch.workflows.graph import WorkflowGraph
-from zhero.core.dispatch.workflows.runner import WINDOW_BYTES
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.events import ResultsEvicted
-from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.requests import Accepted, DiscardFailedJob, Enqueue, NewStep, Refusal, Refused, RetryFailedJob
-from zhero.core.schema.values import Disposition, Failure, Outcome, Run, Status, TaskSpec
-from zhero.core.schema.workflows import StepInput
+from zhero._core.dispatch.workflows import runner as flows
+from zhero._core.dispatch.workflows.graph import WorkflowGraph
+from zhero._core.dispatch.workflows.runner import WINDOW_BYTES
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.constraints import UniqueRule
+from zhero._model.schema.events import ResultsEvicted
+from zhero._model.schema.ids import JobId, step_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import Accepted, DiscardFailedJob, Enqueue, NewStep, Refusal, Refused, RetryFailedJob
+from zhero._model.schema.values import Disposition, Failure, Outcome, Run, Status, TaskSpec
+from zhero._model.schema.workflows import StepInput
 
 MAX_BYTES = 1_000_000
 LIMITS = Limits(jobs_max_bytes=MAX_BYTES)
@@ -200,7 +200,7 @@ def test_workflow_fails_before_its_failed_jobs_fill_the_node_and_can_be_retried(
 
 
 def test_results_that_cannot_fit_into_a_list_are_not_accumulated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.core.dispatch.workflows.step_results.PAYLOAD_MAX_BYTES", 2_000_000)
+    monkeypatch.setattr("zhero._core.dispatch.workflows.step_results.PAYLOAD_MAX_BYTES", 2_000_000)
     cluster = start_cluster("a", limits=Limits(payload_max_bytes=1_000_000))
     flow = enqueue_map(cluster, 400, step(3, 2, inputs=(StepInput("xs", (2,)),)))
     assert peak_bytes_until_finished(cluster, flow) < 3_000_000

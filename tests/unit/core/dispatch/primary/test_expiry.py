@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.core.dispatch.primary.expiry import EXPIRED_PER_ITERATION
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryFailedJob
-from zhero.core.schema.values import Disposition, Failure, Outcome, RunReport, Status, TaskSpec, interrupted_report
+from zhero._core.dispatch.primary.expiry import EXPIRED_PER_ITERATION
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryFailedJob
+from zhero._model.schema.values import Disposition, Failure, Outcome, RunReport, Status, TaskSpec, interrupted_report
 
 CODE = TaskSpec("send_code", expires_ms=1_000)
 FAILED = Outcome(Status.FAILED, failure=Failure("OSError", "refused"))

@@ -8,15 +8,15 @@ import pytest
 
 from tests.support.conversations import FAILURE, ME, SUCCESS, Node
 from tests.support.engine_cluster import ALL, Cluster, Peer, T, form_cluster
-from zhero.core.dispatch.primary.fanout import FanOut
-from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.roles import Role
-from zhero.core.schema.entries import Done
-from zhero.core.schema.ids import JobId, child_job_id, keyed_id
-from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
-from zhero.core.schema.records import FinishedJob
-from zhero.core.schema.requests import (
+from zhero._core.dispatch.primary.fanout import FanOut
+from zhero._core.membership.member_list import MemberList
+from zhero._core.replication.roles import Role
+from zhero._model.schema.entries import Done
+from zhero._model.schema.ids import JobId, child_job_id, keyed_id
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.payloads import ENCODED_NONE, NO_PARAMS
+from zhero._model.schema.records import FinishedJob
+from zhero._model.schema.requests import (
     ActionResult,
     AwaitResult,
     CancelJob,
@@ -25,7 +25,7 @@ from zhero.core.schema.requests import (
     JobResult,
     RetryFailedJob,
 )
-from zhero.core.schema.values import JOB_LOST, Disposition, Failure, JobState, Outcome, Status, TaskSpec
+from zhero._model.schema.values import JOB_LOST, Disposition, Failure, JobState, Outcome, Status, TaskSpec
 
 CLEAN = TaskSpec("clean", "all")
 SWEEP = TaskSpec("sweep", "all", frequency_ms=1000)

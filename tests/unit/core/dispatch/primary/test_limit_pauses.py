@@ -11,15 +11,15 @@ from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, form_cluster
 from tests.support.limits import params_for
 from tests.support.restarts import crash, restart
-from zhero.codec.values import encode
-from zhero.core.dispatch.primary.limit_pauses import limits_to_pause
-from zhero.core.journal import writer
-from zhero.core.schema.constraints import ALL_TASKS, LimitSpec
-from zhero.core.schema.events import TaskPaused
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, ClusterStatus, GetStatus, PauseJobs
-from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
-from zhero.views.redaction import HIDDEN
+from zhero._core.dispatch.primary.limit_pauses import limits_to_pause
+from zhero._core.journal import writer
+from zhero._model.codec.values import encode
+from zhero._model.schema.constraints import ALL_TASKS, LimitSpec
+from zhero._model.schema.events import TaskPaused
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import ActionResult, ClusterStatus, GetStatus, PauseJobs
+from zhero._model.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
+from zhero._model.views.redaction import HIDDEN
 
 HOUR_MS = 3_600_000
 EVERYTHING = LimitSpec(ALL_TASKS, 8)

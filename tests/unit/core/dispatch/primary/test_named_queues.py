@@ -9,13 +9,13 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, Cluster, Peer, T
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.events import QueueUnserved
-from zhero.core.schema.messages import AssignJobs, NoWork, ReturnJobs, WindowUpdate
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.queues import QUEUE_PAUSE_PREFIX
-from zhero.core.schema.requests import ActionResult, CountJobs, Enqueue, GetStatus, Leave, PauseJobs, Refused
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.events import QueueUnserved
+from zhero._model.schema.messages import AssignJobs, NoWork, ReturnJobs, WindowUpdate
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.queues import QUEUE_PAUSE_PREFIX
+from zhero._model.schema.requests import ActionResult, CountJobs, Enqueue, GetStatus, Leave, PauseJobs, Refused
+from zhero._model.schema.values import TaskSpec
 
 VIDEO = TaskSpec("transcode", queue="video")
 HOUR_MS = 3_600_000

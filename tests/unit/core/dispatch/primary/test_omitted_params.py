@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from zhero.codec.values import encode
-from zhero.core.limits import Limits
-from zhero.core.schema.messages import AssignJobs
+from zhero._model.codec.values import encode
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.messages import AssignJobs
 
 LARGE, SMALL = encode({"data": "x" * 20_000}, "params"), encode({"data": "x"}, "params")
 

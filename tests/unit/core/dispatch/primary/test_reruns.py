@@ -10,12 +10,12 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.events import JobFinished, JobRetried
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, GetStats, JobList, SaveCheckpoint, Stats
-from zhero.core.schema.values import (
+from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.events import JobFinished, JobRetried
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.requests import ActionResult, CancelJob, FindJob, GetStats, JobList, SaveCheckpoint, Stats
+from zhero._model.schema.values import (
     JOB_SLEEPING,
     JOB_WAITING,
     NODE_DIED,
@@ -29,7 +29,7 @@ from zhero.core.schema.values import (
     Status,
     TaskSpec,
 )
-from zhero.core.schema.waits import MemoryWait
+from zhero._model.schema.waits import MemoryWait
 
 DELAY_MS = 6_000
 RESTART_MS = 4_000

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
-from zhero.core.dispatch.primary.results import EARLY_REPORT_MS
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.messages import Frame, ReportsAcked, RunsFinished, ShardMoved
-from zhero.core.schema.requests import Leave
-from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport
+from zhero._core.dispatch.primary.results import EARLY_REPORT_MS
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.messages import Frame, ReportsAcked, RunsFinished, ShardMoved
+from zhero._model.schema.requests import Leave
+from zhero._model.schema.values import SUCCEEDED, Disposition, RunReport
 
 
 def idle_cluster() -> Cluster:

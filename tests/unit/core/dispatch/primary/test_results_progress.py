@@ -6,9 +6,9 @@ from functools import partial
 
 from tests.support.conversations import FAILURE, Node
 from tests.support.engine_cluster import Peer, T, form_cluster
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import FindJob, JobList
-from zhero.core.schema.values import Disposition, ProgressReport
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.requests import FindJob, JobList
+from zhero._model.schema.values import Disposition, ProgressReport
 
 HALF = ProgressReport(1, 2, "half")
 

@@ -6,9 +6,9 @@ from functools import partial
 from typing import Any
 
 from tests.support.engine_cluster import Peer, form_cluster
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, GetStats, WakeJob
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Enqueue, GetStats, WakeJob
 
 
 def test_wait_counts_from_the_wake_call() -> None:

@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster
-from zhero.core.dispatch.schedules.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
-from zhero.core.schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
-from zhero.core.schema.ids import occurrence_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.dispatch.schedules.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
+from zhero._model.schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
+from zhero._model.schema.ids import occurrence_id
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -28,8 +28,8 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
-from zhero.errors import TaskInvalid
+from zhero._model.schema.values import Disposition, Outcome, Run, Status, TaskSpec
+from zhero._system.errors import TaskInvalid
 
 START_MS = 1_790_000_012_345
 MINUTE_MS = 60_000

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from tests.support.conversations import ME, START_MS, Node
-from zhero.core.dispatch.schedules.scheduler import DUE_MAX_COUNT
-from zhero.core.schema.effects import Reply
-from zhero.core.schema.events import TaskScheduled, TaskUnscheduled
-from zhero.core.schema.ids import child_job_id, occurrence_id
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import (
+from zhero._core.dispatch.schedules.scheduler import DUE_MAX_COUNT
+from zhero._model.schema.effects import Reply
+from zhero._model.schema.events import TaskScheduled, TaskUnscheduled
+from zhero._model.schema.ids import child_job_id, occurrence_id
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -27,7 +27,7 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
+from zhero._model.schema.values import Disposition, JobState, Outcome, RunReport, Status, TaskSpec
 
 MAIL = TaskSpec("mail")
 TICK = TaskSpec("tick", frequency_ms=1000)

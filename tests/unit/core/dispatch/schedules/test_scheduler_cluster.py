@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, StartedRun, T, form_cluster
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.values import TaskSpec
 
 TICK_ALL = replace(TICK, scope="all")
 

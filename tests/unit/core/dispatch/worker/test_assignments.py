@@ -8,12 +8,12 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import T, form_cluster
-from zhero.core.dispatch.primary.dispatcher import CHECK_MS
-from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
-from zhero.core.readiness import Readiness
-from zhero.core.schema.effects import Persist
-from zhero.core.schema.entries import Assigned, Put
-from zhero.core.schema.messages import (
+from zhero._core.dispatch.primary.dispatcher import CHECK_MS
+from zhero._core.replication.readiness import Readiness
+from zhero._model.schema.effects import Persist
+from zhero._model.schema.entries import Assigned, Put
+from zhero._model.schema.limits import PROFILES, STUCK_AFTER_MS, Limits
+from zhero._model.schema.messages import (
     ActiveAssignments,
     AppendEntries,
     AssignJobs,
@@ -21,10 +21,10 @@ from zhero.core.schema.messages import (
     ReturnJobs,
     WindowUpdate,
 )
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
-from zhero.core.schema.values import TaskSpec
-from zhero.core.schema.waits import Blocker
+from zhero._model.schema.payloads import NO_PARAMS
+from zhero._model.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
+from zhero._model.schema.values import TaskSpec
+from zhero._model.schema.waits import Blocker
 
 
 @pytest.mark.parametrize("works_ms", [1, 5, 30, 300])

@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
 from zhero import __version__
-from zhero.core.schema.messages import WindowUpdate
-from zhero.core.schema.values import TaskSpec
+from zhero._model.schema.messages import WindowUpdate
+from zhero._model.schema.values import TaskSpec
 
 
 def primary_and_full_worker(version: str = __version__) -> tuple[Cluster, Peer, Peer]:

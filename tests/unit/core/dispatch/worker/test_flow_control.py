@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
-from zhero.core.schema.messages import ReturnJobs
+from zhero._model.schema.messages import ReturnJobs
 
 SLOTS, RUN_MS, LATENCY_MS = 8, 50, 100
 CYCLE_MS = RUN_MS + 2 * LATENCY_MS

@@ -10,12 +10,12 @@ import pytest
 from tests.support.engine_cluster import WRITE_DURATION_MS, Peer
 from tests.support.replication import backup_of, cluster_with_slotless_primary
 from tests.support.restarts import crash, restart
-from zhero.core.schema.effects import Send, Start
-from zhero.core.schema.ids import JobId
-from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.members import ShardId
-from zhero.core.schema.messages import AssignJobs, ReplicaAck
-from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Leave, LeaveResult
+from zhero._model.schema.effects import Send, Start
+from zhero._model.schema.ids import JobId
+from zhero._model.schema.journal import DiskFault
+from zhero._model.schema.members import ShardId
+from zhero._model.schema.messages import AssignJobs, ReplicaAck
+from zhero._model.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Leave, LeaveResult
 
 SLOW_MS = 300
 

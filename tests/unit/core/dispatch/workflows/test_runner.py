@@ -8,14 +8,14 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
-from zhero.codec.records import packer
-from zhero.codec.splicing import VALUES
-from zhero.codec.values import decode, encode
-from zhero.core.dispatch.workflows.runner import STEPS_PER_ITERATION
-from zhero.core.limits import FRAME_MAX_BYTES
-from zhero.core.schema.ids import NO_JOB, step_id
-from zhero.core.schema.messages import AppendEntries
-from zhero.core.schema.requests import (
+from zhero._core.dispatch.workflows.runner import STEPS_PER_ITERATION
+from zhero._model.codec.records import packer
+from zhero._model.codec.splicing import VALUES
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.ids import NO_JOB, step_id
+from zhero._model.schema.limits import FRAME_MAX_BYTES
+from zhero._model.schema.messages import AppendEntries
+from zhero._model.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
@@ -25,9 +25,9 @@ from zhero.core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
-from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
-from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
-from zhero.core.schema.workflows import StepInput, StepSpec
+from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
+from zhero._model.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
+from zhero._model.schema.workflows import StepInput, StepSpec
 
 
 @pytest.mark.parametrize(

@@ -15,12 +15,12 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.codec.values import decode, encode
-from zhero.core.schema.ids import NO_JOB, JobId
-from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
-from zhero.core.schema.stored_as_jobs import WORKFLOW_TASK
-from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Run, Status, TaskSpec
-from zhero.core.schema.workflows import StepInput, StepSpec
+from zhero._model.codec.values import decode, encode
+from zhero._model.schema.ids import NO_JOB, JobId
+from zhero._model.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
+from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
+from zhero._model.schema.values import Disposition, Failure, JobState, Outcome, Run, Status, TaskSpec
+from zhero._model.schema.workflows import StepInput, StepSpec
 
 SPECS = (
     TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000),

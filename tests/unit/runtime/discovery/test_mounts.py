@@ -1,0 +1,46 @@
+"""A node and `zhero doctor` warn about a journal on a network file system."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import zhero
+from zhero._cli.main import main
+from zhero._runtime.discovery.mounts import network_warning
+
+
+def mount(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the mount table say that `folder` is on a file system of this kind."""
+    device, table = folder.stat().st_dev, folder / "mountinfo"
+    table.write_text(
+        "35 1 999:1 / /mnt rw - nfs server:/other rw\n"
+        f"36 1 {os.major(device)}:{os.minor(device)} / /srv/my\\040shop rw shared:1 - {kind} server:/shop rw\n"
+    )
+    monkeypatch.setattr("zhero._system.os.disks.MOUNT_TABLE", table)
+
+
+@pytest.mark.parametrize(
+    "kind", ["nfs4", "cifs", "fuse.sshfs", "virtiofs", "fakeowner", "ext4", "overlay", "fuse.bindfs"]
+)
+def test_only_remote_file_systems_get_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    mount(tmp_path, kind, monkeypatch)
+    assert bool(network_warning(tmp_path)) is (kind not in ("ext4", "overlay", "fuse.bindfs"))
+
+
+def test_node_and_doctor_warn(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    mount(tmp_path, "nfs4", monkeypatch)
+    monkeypatch.setenv("ZHERO_DATA_DIR", str(tmp_path / "data"))
+    node = zhero.Node([])
+    node.start()
+    node.stop()
+    assert "network file system (nfs4)" in caplog.text
+    main(["doctor", "--json"])
+    assert "network file system (nfs4)" in capsys.readouterr().out

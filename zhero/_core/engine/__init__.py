@@ -1,0 +1,1 @@
+"""The engine, which creates the components, passes each input to them and runs them in order."""

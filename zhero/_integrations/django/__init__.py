@@ -1,0 +1,1 @@
+"""The task backend, the views and the outbox of `zhero.django`."""

@@ -1,0 +1,1 @@
+"""The outbox and the after-commit calls of `zhero.sqlalchemy`."""

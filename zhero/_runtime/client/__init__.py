@@ -1,0 +1,1 @@
+"""The connection of a process that is not a member to one of the nodes."""

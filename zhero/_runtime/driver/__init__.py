@@ -1,0 +1,1 @@
+"""The driver, which passes inputs to a node's engine and carries out its effects."""

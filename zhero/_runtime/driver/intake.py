@@ -1,0 +1,172 @@
+"""Accept jobs in the caller's thread, and tell the event loop about them (see `_core/calls/intake.py`).
+
+A lone job wakes the loop at once. Under steady load, the loop instead takes the jobs at intervals, and callers
+wake nobody.
+
+An event loop must not wait for a sync, so it leaves the second half of such a write to a thread, and is called back.
+Only the node's own loop can wait for a witness (see `witness_calls.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from enum import Enum
+from queue import SimpleQueue
+from typing import TYPE_CHECKING
+
+from zhero._core.calls.intake import Admitted
+from zhero._core.engine.engine import Engine
+from zhero._model.schema.requests import Enqueue
+from zhero._system.concurrency.background import call_on_loop
+
+from ..clock import Clock
+from ..network.transport import Transport
+from .witness_calls import WitnessCalls
+
+if TYPE_CHECKING:
+    from ..storage.journal.intake_writer import Reservation
+    from ..storage.journal.journal import Journal
+
+
+class Storage(Enum):
+    """The result of an attempt to accept a call locally. After `NONE` or `UNKNOWN`, it must go to the engine."""
+
+    NONE = "none"
+    COMPLETE = "complete"
+    PENDING = "pending"
+    UNKNOWN = "unknown"
+    """The write or the witness has failed, but the engine has the jobs, so they may run even if the node stops now."""
+
+
+class LocalAcceptance:
+    """The connection between the callers, the intake's files and the engine. Create it on the node's event loop.
+
+    Args:
+        read: Calls `DiskPort.handle_intake`, and performs the effects.
+    """
+
+    def __init__(
+        self, engine: Engine, journal: Journal, transport: Transport, clock: Clock, read: Callable[[], None]
+    ) -> None:
+        self._intake, self._pacing = engine.intake, engine.status.pacing
+        self._writer, self._speed = journal.intake, journal.intake_speed
+        self._connection, self._awaited = transport.witness_connection, WitnessCalls(engine.intake, transport, clock)
+        self._now_ms = clock.now_ms
+        self._read = read
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_read_due = False
+        self._writer.connect(self._intake)
+        self._intake.is_enabled = not journal.syncs_writes  # A sync for each call would be slower than one per batch.
+        self._unsynced: SimpleQueue[tuple[Reservation, Callable[[Storage], None]] | None] = SimpleQueue()
+        self._closing_lock = threading.RLock()
+        if self._writer.syncs:
+            threading.Thread(target=self._sync_for_loops, name="zhero-intake", daemon=True).start()
+
+    def accept(self, call: Enqueue, on_synced: Callable[[Storage], None] | None = None) -> Storage:
+        """Try to store the jobs of a call. Any thread may call this method.
+
+        Args:
+            on_synced: Must be given if the calling thread runs an event loop. If the result is `PENDING`, another
+                thread later calls it with the final result.
+        """
+        admitted = self._intake.prepare(call, self._now_ms())
+        if admitted is None or ((records := admitted.grant.unconfirmed) is not None and on_synced is not None):
+            return Storage.NONE
+        try:
+            storage = self._append(admitted, on_synced)
+        finally:  # The jobs of a failed or interrupted write are waiting too.
+            if not self._is_read_due and self._intake.waiting:
+                self._is_read_due = True
+                call_on_loop(self._loop, self._on_wake)
+        if storage is Storage.COMPLETE and records is not None and not self._connection.confirm(admitted, records):
+            self._intake.avoid_witness(self._now_ms())
+            return Storage.UNKNOWN
+        if storage is Storage.COMPLETE:
+            admitted.record_acceptance(self._now_ms())
+        return storage
+
+    def accept_on_loop(self, call: Enqueue, on_result: Callable[[Storage], None]) -> None:
+        """Like `accept`, but let the engine issue or renew its grant first. Call `on_result` on the node's loop."""
+        now_ms = self._now_ms()
+        storage = self._append_on_loop(call, on_result, now_ms)
+        if storage is Storage.NONE and not self._prefers_engine(now_ms) and self._intake.needs_review(call, now_ms):
+            self._read()
+            storage = self._append_on_loop(call, on_result, self._now_ms())
+        if not self._is_read_due and self._intake.waiting:
+            self._poll()  # The job leaves now, because its caller may block the loop next.
+        if storage is not Storage.PENDING:
+            on_result(storage)
+
+    def _prefers_engine(self, now_ms: int) -> bool:
+        """Return whether the grant names a witness that would not answer a call on the loop sooner than a commit."""
+        if (grant := self._intake.grant) is None or grant.witness is None:
+            return False
+        # The entry of a lone job leaves at once, so its record would only be a second message.
+        return not self._pacing.is_steady(now_ms) or (self._writer.syncs and not grant.is_on_other_host)
+
+    def _append_on_loop(self, call: Enqueue, on_result: Callable[[Storage], None], now_ms: int) -> Storage:
+        if self._prefers_engine(now_ms) or (admitted := self._intake.prepare(call, now_ms)) is None:
+            return Storage.NONE
+        storage = self._append(admitted, lambda result: call_on_loop(self._loop, on_result, result))
+        if storage is not Storage.COMPLETE or admitted.grant.witness is None:
+            return storage
+        self._awaited.confirm(
+            admitted, lambda: on_result(Storage.COMPLETE if admitted.is_confirmed else Storage.UNKNOWN)
+        )
+        return Storage.PENDING
+
+    def _append(self, admitted: Admitted, on_synced: Callable[[Storage], None] | None) -> Storage:
+        if not (on_synced is None or self._speed.is_fast):
+            return Storage.NONE
+        started_at_s = 0.0 if on_synced is None else self._speed.now_s()
+        if (reservation := self._writer.reserve(admitted)) is None:
+            storage = Storage.NONE
+        elif on_synced is not None and reservation.file.syncs and self._leave_to_thread(reservation, on_synced):
+            storage = Storage.PENDING
+        else:
+            storage = self._complete(reservation)
+        if on_synced is not None:
+            self._speed.record(started_at_s)
+        return storage
+
+    def _leave_to_thread(self, reservation: Reservation, on_synced: Callable[[Storage], None]) -> bool:
+        with self._closing_lock:
+            if is_open := self._intake.is_enabled:
+                self._unsynced.put((reservation, on_synced))
+        return is_open
+
+    def _complete(self, reservation: Reservation) -> Storage:
+        return Storage.COMPLETE if self._writer.complete(reservation) else Storage.UNKNOWN
+
+    def _sync_for_loops(self) -> None:
+        for reservation, on_synced in iter(self._unsynced.get, None):
+            storage = self._complete(reservation)
+            reservation.admitted.record_acceptance(self._now_ms())
+            on_synced(storage)
+            del reservation, on_synced  # The arguments may be large.
+
+    def _on_wake(self) -> None:
+        if self._timer is None:  # Otherwise steady load has begun since the caller looked.
+            self._poll()
+
+    def _poll(self) -> None:
+        self._timer, self._is_read_due = None, False  # first, so that a caller whose job is missed wakes the loop again
+        if not self._intake.waiting:
+            return
+        self._read()
+        if self._timer is None and self._pacing.is_steady(self._now_ms()):
+            self._is_read_due = True
+            self._timer = self._loop.call_later(self._pacing.intake_ms / 1000, self._poll)
+
+    def close(self) -> None:
+        """Accept no more jobs. The next node recovers those that are still waiting."""
+        with self._closing_lock:
+            self._intake.is_enabled = False
+            self._unsynced.put(None)
+        self._intake.withdraw()
+        self._awaited.close()
+        if self._timer is not None:
+            self._timer.cancel()

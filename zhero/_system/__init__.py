@@ -1,0 +1,1 @@
+"""What every layer may use: errors, units, the logger, threads, and the operating system."""

@@ -1,1 +1,0 @@
-"""Administrative actions that the command line and the dashboard share."""

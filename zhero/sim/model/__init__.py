@@ -1,4 +1,0 @@
-"""A reference model of a single node. After every call into the real engine, the engine is compared with the model.
-
-The labels P1 to P7 name the guarantees listed in `zhero.sim.checkers`.
-"""
