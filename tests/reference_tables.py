@@ -76,11 +76,11 @@ PUBLIC_MODULES = (
 )
 # A public name belongs to the first section that lists a prefix of the module in which the name is defined.
 API_SECTIONS = {
-    "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing", "replay_check"),
-    "Tasks and jobs": ("tasks", "runtime", "steps", "units"),
-    "Exceptions": ("errors",),
-    "Events": ("views.events",),
-    "Job and cluster information": ("views", "queries", "history", "core"),
+    "Nodes and clients": ("_api.node", "_api.client", "_api.hub", "_api.hosting", "_api.replay_check", "testing"),
+    "Tasks and jobs": ("_api.tasks", "_api.steps", "_api.streams", "_runtime.executor", "_system.units"),
+    "Exceptions": ("_system.errors",),
+    "Events": ("_model.views.events",),
+    "Job and cluster information": ("_model", "_api.queries", "_runtime.history"),
     "Dashboard and integrations": ("",),
 }
 # These sections list their names without summaries, which would only repeat another page or the name itself.

@@ -225,20 +225,18 @@ BOUND_ROW = re.compile(r"^\| [^|]+ \| ([\d,]+)(?: (\w+))? \| `([\w.]+)` \| [^|]+
 UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
 UNLISTED_BOUNDS = {
     # batching of the node's own work
-    "core.dispatch.primary.balancing.LEAD_MAX_COUNT",
-    "tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
-    "tasks.dynamic_schedules.requests.RETRY_MAX_COUNT",
+    "_core.dispatch.primary.balancing.LEAD_MAX_COUNT",
+    "_api.tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
+    "_api.tasks.dynamic_schedules.requests.RETRY_MAX_COUNT",
     # the amount of detail in error messages and views
-    "codec.values._KEY_MAX_LENGTH",
-    "codec.values._PATH_MAX_LENGTH",
+    "_model.codec.values._KEY_MAX_LENGTH",
+    "_model.codec.values._PATH_MAX_LENGTH",
     "sentry._SLUG_MAX_LENGTH",  # Sentry's limit on a monitor name
     # the application's own files and settings
-    "cluster.secrets._SCRYPT_MAX_BYTES",
-    "runtime.journal.data_dir.SLOTS_MAX_COUNT",
+    "_runtime.discovery.secrets._SCRYPT_MAX_BYTES",
+    "_runtime.storage.journal.data_dir.SLOTS_MAX_COUNT",
     # tools
-    "cli.",
-    "demo.",
-    "sim.",
+    "_cli.",
     "testing.EVENTS_MAX_COUNT",
 }
 """Prefixes of the constants that need no docstring and no row in `bounds.md`, because they limit no external input."""
@@ -255,7 +253,7 @@ def documented_bounds() -> dict[str, int]:
 
 def bound_in_code(name: str) -> int:
     module, _, constant = name.rpartition(".")
-    if module == "core.limits.Limits":
+    if module == "_model.schema.limits.Limits":
         return int(getattr(Limits(), constant))
     value = getattr(importlib.import_module(f"zhero.{module}"), constant)
     return round(value * 1000) if constant.endswith("_S") else int(value)
@@ -269,7 +267,7 @@ def test_documented_bounds_match_the_code() -> None:
 def test_every_size_or_count_limit_in_the_code_is_documented() -> None:
     package = TESTS.parent / "zhero"
     fields = Limits.__dataclass_fields__.keys() - descriptions_in(Limits).keys()
-    without_docstring = {f"core.limits.Limits.{field}" for field in fields if "_max" in field}
+    without_docstring = {f"_model.schema.limits.Limits.{field}" for field in fields if "_max" in field}
     for file in package.rglob("*.py"):
         module = ".".join(file.relative_to(package).with_suffix("").parts)
         names = re.findall(r"^(\w+_MAX_(?:COUNT|BYTES|LENGTH))\b.*=", file.read_text(encoding="utf-8"), re.MULTILINE)

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import inspect
 import re
+import typing
+from importlib import import_module
+
+import pytest
 
 import zhero
 from zhero import testing
@@ -154,7 +158,7 @@ def test_every_public_name_exists() -> None:
 
 
 def test_every_class_in_the_errors_module_is_public() -> None:
-    defined = {name for name, cls in inspect.getmembers(errors, inspect.isclass) if cls.__module__ == errors.__name__}
+    defined = {name for name, cls in inspect.getmembers(errors, inspect.isclass) if issubclass(cls, BaseException)}
     assert defined - set(PUBLIC) == set()
 
 
@@ -173,3 +177,14 @@ def test_public_objects_show_no_internal_types() -> None:
         if not name.startswith("_")
         and internal.search(str(getattr(getattr(value, "fget", value), "__annotations__", "")))
     ] == []
+
+
+@pytest.mark.parametrize(
+    "name", ["zhero", "zhero.celery", "zhero.django", "zhero.sqlalchemy", "zhero.testing", "zhero.web"]
+)
+def test_public_classes_show_their_public_module_and_keep_their_annotations(name: str) -> None:
+    module = import_module(name)
+    classes = [value for item in module.__all__ if isinstance(value := getattr(module, item), type)]
+    assert {cls.__module__ for cls in classes} == {name}
+    for cls in classes:
+        typing.get_type_hints(cls)

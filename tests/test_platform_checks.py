@@ -20,9 +20,6 @@ VARYING_MODULES = {"errno", "mmap", "os", "select", "signal", "socket", "time"}
 """Modules whose names differ between systems. A test for one of their names is a test for the system."""
 KERNEL_PATH = re.compile(r"/(proc|sys)(/|$)")
 
-EXEMPT = {"demo/tasks.py": "reads platform.system"}
-"""A task of the demo returns the name of the system as its result, and decides nothing by it."""
-
 
 def questions_in(source: str) -> Iterator[tuple[int, str]]:
     """Yield the line and a description of each place where the code depends on the operating system."""
@@ -56,9 +53,8 @@ def test_only_the_system_layer_asks_for_the_operating_system() -> None:
     found = [
         f"{file}:{line}: {question}"
         for file in sorted(PACKAGE.rglob("*.py"))
-        if not file.is_relative_to(PACKAGE / "system")
+        if not file.is_relative_to(PACKAGE / "_system" / "os")
         for line, question in questions_in(file.read_text(encoding="utf-8"))
-        if EXEMPT.get(file.relative_to(PACKAGE).as_posix()) != question
     ]
     assert not found, "use or add an operation of zhero/_system/os/:\n" + "\n".join(found)
 

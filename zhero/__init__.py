@@ -65,6 +65,7 @@ from zhero._system.errors import (
     TooMany,
     ZheroError,
 )
+from zhero._system.public_classes import publish as _publish
 from zhero._version import __version__
 
 if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
@@ -124,6 +125,8 @@ if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
     from zhero._system.units import Duration
 else:
     __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
+
+_publish(__name__, *globals().values())
 
 __all__ = [
     "AttemptView",

@@ -10,6 +10,7 @@ import functools
 import sys
 from importlib import import_module
 
+from zhero._system.public_classes import publish
 from zhero._version import __version__
 
 DEFINITION_MODULES = [
@@ -49,6 +50,7 @@ ENGINE_MODULES = [
     "_api.tasks.flow",
     "_model.views.deaths",
     "_model.views.durable_steps",
+    "_model.views.erasures",
     "_model.views.events",
     "_model.views.exports",
     "_model.views.limits",
@@ -80,7 +82,10 @@ def _import_names(modules: list[str]) -> None:
     package = sys.modules["zhero"]
     for module in [import_module(f"zhero.{name}") for name in modules]:
         for name in vars(module).keys() & package.__all__:
-            vars(package).setdefault(name, getattr(module, name))
+            value = getattr(module, name)
+            # A module may have imported another class of this name, such as `contextvars.Context`.
+            if not isinstance(value, type) or value.__module__ == module.__name__:
+                publish("zhero", vars(package).setdefault(name, value))
 
 
 def _require_same_version() -> None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from zhero._system.public_classes import publish
+
 if TYPE_CHECKING:
     from zhero._integrations.celery.moving import move_queues
     from zhero._integrations.celery.nodes import CeleryNode, node
@@ -29,5 +31,6 @@ def __getattr__(name: str) -> Any:
     # kombu loads the entry point in the middle of its own import, when Celery cannot be imported yet.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = import_module(".moving" if name == "move_queues" else ".nodes", "zhero._integrations.celery")
-    return getattr(module, name)
+    module = import_module("zhero._integrations.celery." + ("moving" if name == "move_queues" else "nodes"))
+    publish(__name__, value := getattr(module, name))
+    return value

@@ -6,5 +6,7 @@ require_version("sqlalchemy")
 
 from zhero._integrations.sqlalchemy.after_commit import enqueue_after_commit
 from zhero._integrations.sqlalchemy.outbox import Outbox
+from zhero._system.public_classes import publish
 
 __all__ = ["Outbox", "enqueue_after_commit"]
+publish(__name__, Outbox)

@@ -60,9 +60,11 @@ from zhero._runtime.history.arguments import STATUSES
 from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.blocking import result_of, running_loop
 from zhero._system.errors import ConfigError, ParamsInvalid, TaskNotFound
+from zhero._system.public_classes import publish
 from zhero._system.units import Duration
 
 __all__ = ["ReplayFailure", "TestNode", "check_replay", "override_node"]
+publish(__name__, ReplayFailure)
 
 FINAL_EVENT_KINDS = frozenset(STATUSES)
 # A job whose wait has just ended resumes only in the next iteration. One iteration without work thus proves nothing.
@@ -336,7 +338,7 @@ class TestNode(Node):
         if isinstance(task, Task) and self._find_task(task.name) is None:
             self._add_tasks([task])
         found = self._require_task(template.task)
-        if type(found).__module__.startswith("zhero._integrations.") or hasattr(
+        if type(found).__module__.startswith(("zhero.django", "zhero._integrations.")) or hasattr(
             definition_of(found).function, "__zhero_parameters__"
         ):
             raise ParamsInvalid(f"stub({task!r}): Django or Celery stores this result: patch what the function calls")

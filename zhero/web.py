@@ -11,8 +11,10 @@ from zhero._dashboard.guard import HOW_TO_GET_TOKEN, Allow, ReadOnly, local
 from zhero._dashboard.messages import Request
 from zhero._dashboard.site import Dashboard, Source
 from zhero._system.diagnostics.logger import LOG
+from zhero._system.public_classes import publish
 
 __all__ = ["Request", "app", "local", "wsgi"]
+publish(__name__, Request)
 
 
 def app(

@@ -21,10 +21,7 @@ random resource unicodedata urllib.parse uuid
 """
 """The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
-OWN = """
-_deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub
-integrations node producer queries runtime settings steps streams system tasks units views
-"""
+OWN = "_api _core _deferred _model _runtime _system _version"
 
 PROGRAM = """
 import json, sys
@@ -56,6 +53,7 @@ def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path
     at_start, later = json.loads(subprocess.check_output(command, cwd=tmp_path, timeout=30))
     assert [name for name in at_start if not name.startswith("zhero.")] == ["zhero"]
     assert {name.split(".")[1] for name in at_start if name != "zhero"} == set(OWN.split())
+    assert not [name for name in at_start if name.startswith(("zhero._api.exports", "zhero._api.replay_check"))]
     assert later == []  # By then a deploy may have replaced the files, or file descriptors may have run out.
 
 
@@ -97,17 +95,9 @@ def run_after_definitions(code: str, folder: Path) -> subprocess.CompletedProces
 def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     done = run_after_definitions("assert double(2) == 4; print(*sys.modules)", tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
-    packages = {".".join(name.split(".")[:2]) for name in done.stdout.split()}
-    assert not packages & {
-        "zmq",
-        "sqlite3",
-        "zhero._api.hub",
-        "zhero._runtime.history",
-        "zhero._api.queries",
-        "zhero._api.client",
-    }
-    core = {name.split(".")[2] for name in done.stdout.split() if name.startswith("zhero._core.")}
-    assert core == {"lazy_dataclass", "limits", "rules", "schema"}
+    packages = {".".join(name.split(".")[:depth]) for name in done.stdout.split() for depth in (1, 2, 3)}
+    engine = {"zhero._core", "zhero._runtime.history", "zhero._api.hub", "zhero._api.queries", "zhero._api.client"}
+    assert not packages & {"zmq", "sqlite3", *engine}
 
 
 def modules_of_command(*arguments: str, folder: Path) -> set[str]:
@@ -122,7 +112,14 @@ def modules_of_command(*arguments: str, folder: Path) -> set[str]:
 def test_help_loads_only_the_parser(tmp_path: Path) -> None:
     loaded = modules_of_command("--help", folder=tmp_path)
     assert "zhero._cli.parser" in loaded
-    assert not loaded & {"asyncio", "importlib.metadata", "msgpack", "zmq", "zhero._core", "zhero._runtime"}
+    assert not loaded & {
+        "asyncio",
+        "importlib.metadata",
+        "msgpack",
+        "zmq",
+        "zhero._model.schema",
+        "zhero._runtime.driver",
+    }
 
 
 def test_status_loads_a_client_and_no_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,11 +130,14 @@ def test_status_loads_a_client_and_no_node(tmp_path: Path, monkeypatch: pytest.M
         loaded = modules_of_command("status", folder=Path.cwd())
     finally:
         node.stop()
-    assert "zhero._api.client.client" in loaded
-    assert (
-        loaded & {"zhero._api.node.node", "zhero._core.engine.engine", "sqlite3", "zhero.web", "importlib.metadata"}
-        == set()
-    )
+    assert "zhero._api.client" in loaded
+    assert not loaded & {
+        "zhero._api.node",
+        "zhero._core.engine",
+        "sqlite3",
+        "zhero._dashboard.site",
+        "importlib.metadata",
+    }
 
 
 def test_import_alone_marks_a_test_run(tmp_path: Path) -> None:
@@ -181,9 +181,9 @@ print([key for key, value in before.items() if after.get(key) is not value])
 def test_public_names_are_those_that_type_checkers_see() -> None:
     public = {name: getattr(zhero, name) for name in zhero.__all__}
     tree = ast.parse(Path(zhero.__file__).read_text())
-    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level and node.module]
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and "zhero." in node.module]
     declared = {
-        item.name: getattr(sys.modules[f"zhero.{node.module}"], item.name)
+        item.name: getattr(sys.modules[node.module], item.name)
         for node in imports
         for item in node.names
         if not item.asname

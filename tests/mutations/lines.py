@@ -626,8 +626,7 @@ def mutated_source(mutation: LineMutation) -> tuple[Path, str]:
     count = text.count(mutation.old)
     if count != 1:
         raise OutdatedMutation(
-            f"mutation no longer applies: {mutation.old.strip()!r} occurs {count} times in "
-            f"zhero.{mutation.file}"
+            f"mutation no longer applies: {mutation.old.strip()!r} occurs {count} times in zhero.{mutation.file}"
         )
     return file, text.replace(mutation.old, mutation.new)
 

@@ -17,6 +17,7 @@ from zhero._integrations.django.backend import Backend, ImmediateBackend, get_hu
 from zhero._integrations.django.commit import enqueue_on_commit, send_on_commit
 from zhero._integrations.django.servers import asgi, wsgi
 from zhero._integrations.django.streams import progress_view, stream_view
+from zhero._system.public_classes import publish
 
 __all__ = [
     "Backend",
@@ -29,3 +30,4 @@ __all__ = [
     "stream_view",
     "wsgi",
 ]
+publish(__name__, Backend, ImmediateBackend)

@@ -33,13 +33,13 @@ def test_every_guarantee_has_a_one_line_mutation_that_violates_it() -> None:
 @pytest.mark.parametrize(
     "mutation",
     [
-        LineMutation("P1", "dispatch.worker.assignments", "no such line", ""),
-        LineMutation("P1", "dispatch.worker.assignments", "self", ""),
+        LineMutation("P1", "_core.dispatch.worker.assignments", "no such line", ""),
+        LineMutation("P1", "_core.dispatch.worker.assignments", "self", ""),
         LineMutation("P1", "gone", "x", ""),
     ],
 )
 def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
-    with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero/_core/"):
+    with pytest.raises(OutdatedMutation, match=r"mutation no longer applies: .* times in zhero\."):
         mutated_source(mutation)
 
 
@@ -83,7 +83,7 @@ def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch.setitem(
         LINES,
         "nothing can be read",
-        LineMutation("P1", "dispatch.worker.assignments", "from __future__ import annotations", "}"),
+        LineMutation("P1", "_core.dispatch.worker.assignments", "from __future__ import annotations", "}"),
     )
     monkeypatch.setattr(command, "MUTATIONS", ["nothing can be read"])
     assert main(["--seeds", "1", "--jobs", "1"]) == 1

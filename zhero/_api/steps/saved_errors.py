@@ -134,6 +134,8 @@ def _rebuild(
 
 
 def _find(module: str, name: str) -> Any:
+    if module == "zhero.errors":  # the module of zhero's errors in the step records of 0.4.0 and 0.5.0
+        module = "zhero"
     # The step may have imported the module itself, and it does not run in a replay.
     return attrgetter(name)(sys.modules.get(module) or import_module(module))
 

@@ -130,4 +130,4 @@ def _code_of(item: MiddlewareLike) -> object:
 
 def _is_custom(item: MiddlewareLike) -> bool:
     # A child process enters Flask's application context too.
-    return not str(getattr(_code_of(item), "__module__", "")).startswith(("zhero.", "flask."))
+    return str(getattr(_code_of(item), "__module__", "")).partition(".")[0] not in ("zhero", "flask")

@@ -156,7 +156,7 @@ def _evaluate_hint(module: str, text: str) -> Any:
 @cache
 def _hints_of(kind: Any) -> dict[str, Any]:
     """Return the type of each field of a dataclass or named tuple."""
-    if not _is_record(kind):
+    if not _is_record(kind) or kind.__module__ == "zhero":  # A public class has left the module of its annotations.
         return get_type_hints(kind)
     # Many dataclasses have the same annotations. `_evaluate_hint` evaluates each annotation only once, whereas
     # `get_type_hints` would evaluate it for every class.

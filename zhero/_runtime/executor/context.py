@@ -188,7 +188,7 @@ OutputCallback = Callable[[RunningJob], None]
 """A callback that is notified after the output of a running job has changed. Calls can come from any thread."""
 
 
-SaveCallback = Callable[[RunningJob, bytes, int | None], "concurrent.futures.Future[str]"]
+SaveCallback = Callable[[RunningJob, bytes, int | None], concurrent.futures.Future[str]]
 """A callback that stores the checkpoint of a running job. Its last argument is `SaveCheckpoint.offset`.
 
 The callback returns a future, which resolves to "" on success and otherwise to an error message.
@@ -229,7 +229,7 @@ class WaitReply(NamedTuple):
     leave_for_ms: int | None = None
 
 
-WaitCallback = Callable[[RunningJob, WaitRequest | None], "concurrent.futures.Future[WaitReply]"]
+WaitCallback = Callable[[RunningJob, WaitRequest | None], concurrent.futures.Future[WaitReply]]
 """A callback that lets a job wait in memory. None ends the wait, and gets its reply when the job has a slot again."""
 
 
