@@ -6,7 +6,7 @@ from random import Random
 from unittest.mock import patch
 
 SMALL_BOUNDS: dict[str, tuple[int, ...]] = {
-    "jobs.lineage.LOGS_MAX_COUNT": (4, 8, 16),
+    "shard.lineage.LOGS_MAX_COUNT": (4, 8, 16),
     "journal.writer.COMPACT_AFTER_COUNT": (1, 5),
     "journal.writer.IMPORTED_MAX_COUNT": (1, 4),
     "failover.placement.ANNOUNCED_MAX_COUNT": (1, 4),
@@ -16,10 +16,10 @@ SMALL_BOUNDS: dict[str, tuple[int, ...]] = {
     "dispatch.primary.dispatcher.ASSIGN_MAX_COUNT": (2,),
     "dispatch.schedules.scheduler.DUE_MAX_COUNT": (8,),
     "replication.backup.REPLICAS_MAX_COUNT": (4,),
-    "jobs.copy_on_write.CHUNKS_MAX_COUNT": (1, 4),
-    "jobs.queue.EXACT_BACKLOG_MAX_COUNT": (2,),
-    "jobs.queue.STALE_MAX_COUNT": (1,),
-    "jobs.result_store.STALE_MAX_COUNT": (1,),
+    "shard.copy_on_write.CHUNKS_MAX_COUNT": (1, 4),
+    "shard.queue.EXACT_BACKLOG_MAX_COUNT": (2,),
+    "shard.queue.STALE_MAX_COUNT": (1,),
+    "shard.result_store.STALE_MAX_COUNT": (1,),
     "dispatch.worker.rejected.REJECTED_MAX_COUNT": (2,),
     "dispatch.worker.assignments.UNACKED_MAX_COUNT": (4,),
     "dispatch.primary.run_batches.MESSAGE_MAX_BYTES": (1,),
