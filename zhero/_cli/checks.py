@@ -19,7 +19,14 @@ from zhero._runtime.settings.resolve import Settings
 
 Level = Literal["ok", "warning", "problem"]
 
-MIN_VERSIONS = {"python": (3, 15), "pyzmq": (27, 3), "libzmq": (4, 3), "msgpack": (1, 2, 4)}
+MIN_VERSIONS = {
+    "python": (3, 15),
+    "pyzmq": (27, 3),
+    "libzmq": (4, 3),
+    "msgpack": (1, 2, 4),
+    "psutil": (7, 2, 2),
+    "waitress": (3, 1, 1),
+}
 """The oldest supported version of Python and of each library that zhero needs."""
 CLOCK_WARNING_MS, CLOCK_PROBLEM_MS = 1_000, 60_000
 """The clock differences between hosts above which `zhero doctor` reports a warning or a problem, respectively.

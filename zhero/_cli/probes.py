@@ -62,7 +62,7 @@ def observe(settings: Settings | str) -> Observations:
         "zhero": __version__,
         "pyzmq": zmq.pyzmq_version(),
         "libzmq": zmq.zmq_version(),
-        "msgpack": metadata.version("msgpack"),
+        **{name: metadata.version(name) for name in ("msgpack", "psutil", "waitress")},
     }
     setup = settings if isinstance(settings, str) else asyncio.run(_observe_setup(settings))
     return Observations(versions, descriptor_limit(), setup)
@@ -72,7 +72,7 @@ async def _observe_setup(settings: Settings) -> SetupState:
     cluster = settings.as_cluster()
     meeting = cluster.local_discovery()
     entries = tuple(
-        LocalEntry(entry, connectable_endpoint(entry.endpoint), processes.exists(entry.pid) is not False)
+        LocalEntry(entry, connectable_endpoint(entry.endpoint), processes.exists(entry.pid))
         for entry in meeting.entries()
     )
     seeds = tuple(await asyncio.gather(*map(_resolve_seed, settings.join)))

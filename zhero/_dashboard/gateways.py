@@ -77,18 +77,22 @@ async def _handle_asgi(site: Dashboard, scope: Scope, body: bytes) -> Response:
     )
 
 
-def wsgi(site: Dashboard) -> WSGI:
-    """Wrap the dashboard as a WSGI application, for Flask or Django."""
+def wsgi(site: Dashboard, *, is_loopback_server: bool = False) -> WSGI:
+    """Wrap the dashboard as a WSGI application, for Flask, Django or zhero's own server."""
 
     def app(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        response = _handle_wsgi(site, environ)
-        start_response(f"{response.status} {HTTPStatus(response.status).phrase}", response.all_headers())
-        return [] if environ["REQUEST_METHOD"] == "HEAD" else [response.body]
+        return send_wsgi(_handle_wsgi(site, environ, is_loopback_server), environ, start_response)
 
     return app
 
 
-def _handle_wsgi(site: Dashboard, environ: dict[str, Any]) -> Response:
+def send_wsgi(response: Response, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+    """Start a WSGI response, and return its body."""
+    start_response(f"{response.status} {HTTPStatus(response.status).phrase}", response.all_headers())
+    return [] if environ["REQUEST_METHOD"] == "HEAD" else [response.body]
+
+
+def _handle_wsgi(site: Dashboard, environ: dict[str, Any], is_loopback_server: bool) -> Response:
     path = environ.get("PATH_INFO", "").encode("latin-1").decode(errors="replace")
     if not path:
         return _redirect_to_slash(environ.get("SCRIPT_NAME", "").encode("latin-1").decode(errors="replace"))
@@ -110,7 +114,7 @@ def _handle_wsgi(site: Dashboard, environ: dict[str, Any]) -> Response:
         environ.get("SERVER_PROTOCOL", "HTTP/1.1").rpartition("/")[2],
         environ,
     )
-    return site.handle_sync(request)
+    return site.handle_sync(request, is_loopback_server=is_loopback_server)
 
 
 def _redirect_to_slash(path: str) -> Response:

@@ -1,184 +1,56 @@
-"""The HTTP server of `zhero run --web` and `zhero ui`.
-
-Each connection has its own thread, which reads and parses the requests. A slow client therefore cannot block the node's
-event loop. The event loop only accepts connections and handles requests that have been read completely.
-
-The server limits the number of connections, the size of a request, and the time that a client may take to send it.
-"""
+"""The HTTP server of `zhero run --web` and `zhero ui`: waitress, in threads that do not need the node's event loop."""
 
 import asyncio
-import concurrent.futures
-import contextlib
-import io
+import logging
 import socket
+import sys
 import threading
-import time
-from collections.abc import Callable
-from http.server import BaseHTTPRequestHandler
-from types import TracebackType
+from collections.abc import Callable, Iterable
 from typing import Any, Self
-from urllib.parse import parse_qsl, unquote, urlsplit
 
+from waitress import wasyncore
+from waitress.channel import HTTPChannel
+from waitress.server import BaseWSGIServer, create_server
+
+from zhero._system.concurrency.blocking import in_thread
 from zhero._system.errors import BindFailed
 
+from .gateways import WSGI, send_wsgi, wsgi
 from .guard import is_loopback
-from .messages import BODY_MAX_BYTES, Request, Response, text_response
+from .messages import BODY_MAX_BYTES, text_response
 from .site import Dashboard
 
 HEAD_MAX_BYTES = 32 * 1024
 """The maximum size of the request headers. A larger request is refused with status 431."""
 CONNECTIONS_MAX_COUNT = 100
-"""The maximum number of open connections. Further connections are closed."""
-IDLE_TIMEOUT_S = 75.0
-"""The time for which a connection stays open between requests."""
-REQUEST_TIMEOUT_S = 15.0
-"""The time that a client may take to send a request, or to receive a response."""
-LINGER_S = 1.0
-"""How long the server keeps reading a request that it has refused, before it closes the connection.
+"""The number of connections to one address above which the oldest idle or slow connection is closed."""
+REQUESTS_MAX_COUNT = 24
+"""The maximum number of requests in progress, not counting health probes. Further ones are refused with status 503."""
+PROBE_THREADS_COUNT = 8
+"""The number of threads that remain for health probes, however slow the other requests are."""
+STOP_TIMEOUT_S = 1
+"""How long a stopping server waits for the requests in progress."""
 
-If the server closed a connection that has unread input, the client could lose the error response.
-"""
-ACCEPT_RETRY_S = 0.1
-DISCONNECT_CHECK_S = 1.0
-"""How often a waiting thread checks whether the server has disconnected it. On Windows, `shutdown` may not wake it."""
+_OPTIONS: dict[str, Any] = {
+    "ident": "zhero",
+    "threads": REQUESTS_MAX_COUNT + PROBE_THREADS_COUNT,
+    "connection_limit": 3 * CONNECTIONS_MAX_COUNT,  # At this limit, waitress would not even accept a probe.
+    "max_request_header_size": HEAD_MAX_BYTES,
+    "max_request_body_size": BODY_MAX_BYTES + 1,
+    # waitress buffers the responses to all requests of one read, even if the client receives none.
+    "recv_bytes": 1024,
+    # Requests and responses contain the data of jobs, so they must not go to temporary files.
+    "inbuf_overflow": sys.maxsize,
+    "outbuf_overflow": sys.maxsize,
+    "clear_untrusted_proxy_headers": False,  # `local` recognizes a proxy by them.
+    "asyncore_use_poll": True,  # A node can have descriptors whose numbers are too high for `select`.
+    "log_socket_errors": False,
+}
+_BUSY = text_response(503, "the dashboard is busy: try again")
 
-
-class _HeadTooLarge(Exception):
-    """An error for a request whose request line and headers together are larger than `HEAD_MAX_BYTES`."""
-
-
-class _DeadlineReader(io.RawIOBase):
-    """A socket reader whose reads share one deadline, so that a slow client cannot keep a request open forever."""
-
-    def __init__(self, connection: socket.socket, is_connected: Callable[[], bool]) -> None:
-        self._connection = connection
-        self._is_connected = is_connected
-        self._deadline = 0.0
-
-    def set_timeout(self, seconds: float) -> None:
-        self._deadline = time.monotonic() + seconds
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any, /) -> int:
-        while (remaining_s := self._deadline - time.monotonic()) > 0:
-            if not self._is_connected():
-                raise ConnectionAbortedError
-            self._connection.settimeout(min(remaining_s, DISCONNECT_CHECK_S))
-            with contextlib.suppress(TimeoutError):
-                return self._connection.recv_into(buffer)
-        raise TimeoutError
-
-
-class _HeadLimitedReader(io.BufferedReader):
-    """A buffered reader that limits the total size of the request line and the headers of an HTTP request."""
-
-    head_bytes = 0
-
-    def readline(self, size: int | None = -1, /) -> bytes:
-        line = super().readline(HEAD_MAX_BYTES - self.head_bytes + 1)
-        self.head_bytes += len(line)
-        if self.head_bytes > HEAD_MAX_BYTES:
-            raise _HeadTooLarge
-        return line
-
-
-class _HTTPHandler(BaseHTTPRequestHandler):
-    """The handler for the requests of one connection."""
-
-    protocol_version = "HTTP/1.1"
-    default_request_version = "HTTP/1.0"  # HTTP/0.9 responses would have no status line
-    disable_nagle_algorithm = True
-
-    def __init__(
-        self,
-        connection: socket.socket,
-        peer: Any,
-        respond: Callable[[Request], Response],
-        is_connected: Callable[[], bool],
-    ) -> None:
-        self._respond = respond
-        self._input = _DeadlineReader(connection, is_connected)
-        self._reader = _HeadLimitedReader(self._input)
-        self.requestline, self.command, self.request_version = "", "", self.default_request_version
-        no_server: Any = None
-        super().__init__(connection, peer, no_server)
-
-    def setup(self) -> None:
-        super().setup()
-        self.rfile.close()
-        self.rfile = self._reader
-
-    def handle_one_request(self) -> None:
-        self._input.set_timeout(IDLE_TIMEOUT_S)
-        self._reader.peek(1)
-        self._input.set_timeout(REQUEST_TIMEOUT_S)
-        self._reader.head_bytes = 0
-        try:
-            super().handle_one_request()
-        except _HeadTooLarge:
-            self.send_error(431, "the headers are too long")
-
-    def do_GET(self) -> None:
-        length = self.headers.get("content-length", "0").strip()
-        repeated = any(len(self.headers.get_all(name, [])) > 1 for name in ("host", "content-length", "origin"))
-        # The parser stores everything after a malformed header line as the payload.
-        if repeated or self.headers.get_payload():
-            self.send_error(400, "the request has a malformed or repeated header")
-        elif "transfer-encoding" in self.headers or not length.isdecimal() or len(length) > 10:
-            self.send_error(411, "send a valid Content-Length")
-        elif int(length) > BODY_MAX_BYTES:
-            self.send_error(413, "the request is too large")
-        else:
-            self._serve(int(length))
-
-    do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = do_OPTIONS = do_GET
-
-    def _serve(self, length: int) -> None:
-        try:
-            target = urlsplit(self.path)
-        except ValueError:
-            self.send_error(400, "malformed request target")
-            return
-        body = self._reader.read(length)
-        if len(body) < length:
-            raise ConnectionAbortedError
-        request = Request(
-            self.command,
-            unquote(target.path) or "/",
-            dict(parse_qsl(target.query, keep_blank_values=True)),
-            {name.lower(): value.strip() for name, value in self.headers.items()},
-            body,
-            self.client_address[0],
-            self.request_version.removeprefix("HTTP/"),
-        )
-        self._send(self._respond(request))
-
-    def _send(self, response: Response) -> None:
-        self.connection.settimeout(REQUEST_TIMEOUT_S)
-        self.send_response(response.status)
-        for name, value in response.all_headers():
-            self.send_header(name, value)
-        if self.close_connection:
-            self.send_header("Connection", "close")
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(response.body)
-
-    def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        self.close_connection = True
-        self._send(text_response(code, message or "bad request"))
-        self.connection.shutdown(socket.SHUT_WR)
-        self._input.set_timeout(LINGER_S)
-        while self._reader.read1():
-            pass
-
-    def version_string(self) -> str:
-        return "zhero"
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Do nothing, so that the server writes no access log."""
+# waitress logs every queued request and lost client. Its own logger stays unchanged, for the application's servers.
+_LOG = logging.getLogger("zhero.waitress")
+_LOG.setLevel(logging.ERROR)
 
 
 class DashboardServer:
@@ -187,13 +59,7 @@ class DashboardServer:
     def __init__(self, site: Dashboard, host: str, port: int) -> None:
         self._site = site
         self._host, self._port = host, port
-        self._listeners: list[socket.socket] = []
-        self._is_loopback = False
-        self._tasks: set[asyncio.Task[Any]] = set()
-        self._slots = asyncio.Semaphore(CONNECTIONS_MAX_COUNT)
-        # Maps each connection to whether its request is being handled. The connection that has waited longest for its
-        # client comes first. Only the event loop uses this dict.
-        self._connections: dict[socket.socket, bool] = {}
+        self._sockets: dict[int, Any] = {}  # waitress runs until this map is empty
 
     async def __aenter__(self) -> Self:
         """Start listening.
@@ -201,36 +67,21 @@ class DashboardServer:
         Raises:
             BindFailed: The port is in use, or the address does not belong to this machine.
         """
-        self._loop = asyncio.get_running_loop()
-        try:
-            addresses = await self._loop.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-            for family, _, _, _, address in dict.fromkeys(addresses):
-                listener = socket.create_server((address[0], self._port, *address[2:]), family=family)
-                self._listeners.append(listener)
-                listener.setblocking(False)
-                self._port = listener.getsockname()[1]
-        except (OSError, OverflowError) as error:
-            if not self._listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
-                # `os.strerror` does not know the errors of Windows sockets. `create_server` appends the address.
-                text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-                reason = text.partition(" (while attempting")[0]
-                raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {reason}") from None
-        self._is_loopback = all(is_loopback(listener.getsockname()[0]) for listener in self._listeners)
-        self._tasks.update(asyncio.create_task(self._accept(listener)) for listener in self._listeners)
+        listeners = await self._listen()
+        is_local = all(is_loopback(listener.getsockname()[0]) for listener in listeners)
+        app = _reserve_threads_for_probes(wsgi(self._site, is_loopback_server=is_local))
+        create_server(app, self._sockets, sockets=listeners, **_OPTIONS)
+        servers: list[Any] = [server for server in self._sockets.values() if isinstance(server, BaseWSGIServer)]
+        for server in servers:
+            server.channel_class = _Connection
+            server.logger = server.task_dispatcher.logger = server.task_dispatcher.queue_logger = _LOG
+        self._server = servers[0]  # The servers of all listeners share their map and their threads.
+        self._thread = threading.Thread(target=self._server.run, name="zhero-web", daemon=True)
+        self._thread.start()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        for task in self._tasks:
-            task.cancel()
-        for connection in list(self._connections):
-            self._disconnect(connection)
-        await asyncio.wait(self._tasks)
-        for listener in self._listeners:
-            listener.close()
-        for _ in range(CONNECTIONS_MAX_COUNT):  # wait for the threads
-            await self._slots.acquire()
+    async def __aexit__(self, *_: object) -> None:
+        await in_thread("zhero-web-stop", self._stop)
 
     @property
     def url(self) -> str:
@@ -238,63 +89,59 @@ class DashboardServer:
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self._host, self._host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self._port}/"
 
-    async def _accept(self, listener: socket.socket) -> None:
-        while True:
-            try:
-                connection, peer = await self._loop.sock_accept(listener)
-            except OSError:  # out of file descriptors, or the client has gone
-                await asyncio.sleep(ACCEPT_RETRY_S)
-                continue
-            if self._slots.locked():  # Idle and slow clients must not keep health probes from connecting.
-                stalest = next((candidate for candidate, is_busy in self._connections.items() if not is_busy), None)
-                if stalest is not None:
-                    self._disconnect(stalest)
-            try:
-                await self._slots.acquire()
-            except asyncio.CancelledError:
-                connection.close()
-                raise
-            self._connections[connection] = False
-            try:
-                threading.Thread(target=self._serve, args=(connection, peer), name="zhero-web", daemon=True).start()
-            except RuntimeError:  # out of threads
-                self._release(connection)
-            await asyncio.sleep(0)  # neither await above yields while connections keep arriving
-
-    def _serve(self, connection: socket.socket, peer: Any) -> None:
-        """Serve one connection. This method runs in the connection's own thread."""
-
-        def respond(request: Request) -> Response:
-            return asyncio.run_coroutine_threadsafe(self._respond(connection, request), self._loop).result()
-
+    async def _listen(self) -> list[socket.socket]:
+        """Bind all addresses of the host to one port. waitress would choose another free port for each."""
+        listeners: list[socket.socket] = []
         try:
-            with contextlib.suppress(OSError, concurrent.futures.CancelledError):  # the client or the server has gone
-                _HTTPHandler(connection, peer, respond, lambda: connection in self._connections)
-        finally:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._release, connection)
+            addresses = await asyncio.get_running_loop().getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
+            for family, _, _, _, address in dict.fromkeys(addresses):
+                listeners.append(socket.create_server((address[0], self._port, *address[2:]), family=family))
+                self._port = listeners[-1].getsockname()[1]
+        except (OSError, OverflowError) as error:
+            if not listeners:  # "localhost" may also resolve to ::1 on a host without IPv6
+                # `os.strerror` does not know the errors of Windows sockets. `create_server` appends the address.
+                text = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+                reason = text.partition(" (while attempting")[0]
+                raise BindFailed(f"the dashboard cannot listen on {self._host}:{self._port}: {reason}") from None
+        return listeners
 
-    async def _respond(self, connection: socket.socket, request: Request) -> Response:
-        if connection not in self._connections:
-            raise ConnectionAbortedError
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks.add(task)
-        self._connections[connection] = True
+    def _stop(self) -> None:
+        # Only the server's own thread may close its sockets.
+        self._server.trigger.pull_trigger(self._close_sockets)
+        self._thread.join()
+        self._server.task_dispatcher.shutdown(timeout=STOP_TIMEOUT_S)
+
+    def _close_sockets(self) -> None:
+        for connection in [each for each in self._sockets.values() if isinstance(each, _Connection)]:
+            connection.handle_close()  # Unlike `close`, this also wakes a thread that waits to send.
+        wasyncore.close_all(self._sockets)
+
+
+class _Connection(HTTPChannel):
+    """A connection that makes room for itself, so that idle and slow clients cannot lock out health probes."""
+
+    logger = _LOG
+
+    def __init__(self, server: Any, *arguments: Any, **options: Any) -> None:
+        others = list(server.active_channels.values())
+        if len(others) >= CONNECTIONS_MAX_COUNT:
+            oldest = next((other for other in others if not other.requests), None)
+            if oldest is not None:
+                oldest.handle_close()
+        super().__init__(server, *arguments, **options)
+
+
+def _reserve_threads_for_probes(app: WSGI) -> WSGI:
+    slots = threading.Semaphore(REQUESTS_MAX_COUNT)
+
+    def limited(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
+        if environ["REQUEST_METHOD"] in ("GET", "HEAD") and environ["PATH_INFO"] in ("/live", "/ready"):
+            return app(environ, start_response)
+        if not slots.acquire(blocking=False):
+            return send_wsgi(_BUSY, environ, start_response)
         try:
-            return await self._site.handle(request, is_loopback_server=self._is_loopback)
+            return app(environ, start_response)
         finally:
-            self._tasks.discard(task)
-            if self._connections.pop(connection, False):
-                self._connections[connection] = False
+            slots.release()
 
-    def _disconnect(self, connection: socket.socket) -> None:
-        """Shut a connection's socket down, which interrupts the thread that serves the connection."""
-        del self._connections[connection]
-        with contextlib.suppress(OSError):
-            connection.shutdown(socket.SHUT_RDWR)
-
-    def _release(self, connection: socket.socket) -> None:
-        self._connections.pop(connection, None)
-        connection.close()
-        self._slots.release()
+    return limited

@@ -117,10 +117,10 @@ class Dashboard:
             LOG.exception("! dashboard request failed method=%s path=%r", request.method, request.path)
             return json_response({"error": "internal error in the dashboard; see the server's log"}, 500)
 
-    def handle_sync(self, request: Request) -> Response:
+    def handle_sync(self, request: Request, *, is_loopback_server: bool = False) -> Response:
         # `asyncio.run` would unset any event loop that this thread has.
         with closing(asyncio.new_event_loop()) as loop:
-            return loop.run_until_complete(self.handle(request))
+            return loop.run_until_complete(self.handle(request, is_loopback_server=is_loopback_server))
 
     async def _route(self, request: Request, is_loopback_server: bool) -> Response:
         is_read = request.method in ("GET", "HEAD")

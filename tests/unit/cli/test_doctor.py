@@ -38,7 +38,15 @@ from zhero._runtime.discovery.directory import Directory, NodeEntry, ensure_runt
 from zhero._runtime.settings.resolve import resolve
 
 ROOT = Path(__file__).parents[3]
-VERSIONS = {"python": "3.15.1", "zhero": "0.1.0", "pyzmq": "27.3.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
+VERSIONS = {
+    "python": "3.15.1",
+    "zhero": "0.1.0",
+    "pyzmq": "27.3.0",
+    "libzmq": "4.3.5",
+    "msgpack": "1.2.4",
+    "psutil": "7.2.2",
+    "waitress": "3.1.1",
+}
 ONE, TWO = "tcp://127.0.0.1:7040", "tcp://127.0.0.1:7050"
 REMOTE = "tcp://10.0.0.7:7040"
 MEMBERS = {"1": "web-1", "2": "web-2"}

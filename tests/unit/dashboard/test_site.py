@@ -7,18 +7,28 @@ import contextlib
 import json
 import logging
 import re
+import socket
+import threading
 from base64 import b64encode
 from typing import Any
+from urllib.parse import urlsplit
 from wsgiref.util import setup_testing_defaults
 
 import pytest
 
 from tests.support.conversations import Node
 from tests.support.fake_hub import FunctionChannel
+from tests.support.waiting import PATIENCE_S, until_sync
 from zhero._api.hub import Hub
 from zhero._dashboard import guard
 from zhero._dashboard.gateways import asgi
-from zhero._dashboard.server import CONNECTIONS_MAX_COUNT, HEAD_MAX_BYTES, DashboardServer
+from zhero._dashboard.server import (
+    CONNECTIONS_MAX_COUNT,
+    HEAD_MAX_BYTES,
+    PROBE_THREADS_COUNT,
+    REQUESTS_MAX_COUNT,
+    DashboardServer,
+)
 from zhero._dashboard.site import Dashboard
 from zhero._dashboard.truncation import ITEMS_MAX_COUNT, truncate
 from zhero._model.codec.values import encode
@@ -26,6 +36,7 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import Answer, Call
 from zhero._model.schema.values import Disposition, Failure, Outcome, Status, TaskSpec
 from zhero._system.errors import BindFailed, ConfigError, JobNotFound, NotReached
+from zhero._system.os.sockets import has_listener
 from zhero.web import app, local, wsgi
 
 MAIL = TaskSpec("mail", sensitive=("token",))
@@ -578,26 +589,24 @@ async def _close(writer: asyncio.StreamWriter) -> None:
     [
         (b"GET /live HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"200"),
         (b"HEAD /live HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n", b"200"),
-        (
-            b"GET /../../etc/passwd HTTP/1.1\r\nAuthorization: Bearer %b\r\nConnection: close\r\n\r\n" % TOKEN.encode(),
-            b"404",
-        ),
-        (
-            b"GET /%%2e%%2e/site.py HTTP/1.1\r\nAuthorization: Bearer %b\r\nConnection: close\r\n\r\n" % TOKEN.encode(),
-            b"404",
-        ),
+        (b"GET /../../etc/passwd HTTP/1.0\r\nAuthorization: Bearer %b\r\n\r\n" % TOKEN.encode(), b"404"),
+        (b"GET /%%2e%%2e/site.py HTTP/1.0\r\nAuthorization: Bearer %b\r\n\r\n" % TOKEN.encode(), b"404"),
         (b"GET http://localhost/live HTTP/1.0\r\n\r\n", b"200"),
         pytest.param(b"GET /live HTTP/1.0\r\nX: a" + b" " * 32_000 + b"a\r\n\r\n", b"200", id="spaces"),
         (b"nonsense\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost : x\r\n\r\n", b"400"),
         (b"GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n", b"400"),
-        (b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n", b"411"),
-        (b"POST / HTTP/1.1\r\nContent-Length: -1\r\n\r\n", b"411"),
-        (b"POST / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n", b"413"),
-        (b"GET / HTTP/1.1\r\nX: " + b"x" * 2 * HEAD_MAX_BYTES, b"431"),
+        (b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nnonsense\r\n", b"400"),
+        (b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\n", b"400"),
+        (b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999\r\n\r\n", b"413"),
+        pytest.param(b"POST / HTTP/1.0\r\nContent-Length: " + b"9" * 5000 + b"\r\n\r\n", b"400", id="digits"),
+        pytest.param(b"GET http://[/ HTTP/1.0\r\n\r\n", b"400", id="target"),
+        pytest.param(b"GET / HTTP/1.1\r\nX: ".ljust(HEAD_MAX_BYTES, b"x"), b"431", id="long-head"),
     ],
 )
-def test_builtin_server_rejects_malformed_requests(hub: EngineHub, request_: bytes, status: bytes) -> None:
+def test_builtin_server_rejects_malformed_requests(
+    hub: EngineHub, request_: bytes, status: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> bytes:
         async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
             return await _exchange(server.url, request_)
@@ -605,28 +614,115 @@ def test_builtin_server_rejects_malformed_requests(hub: EngineHub, request_: byt
     received = asyncio.run(main())
     assert received.split()[1] == status
     assert received.endswith(b"\r\n\r\n") == request_.startswith(b"HEAD")
+    assert not caplog.records
 
 
-def test_builtin_server_keeps_connections_alive_and_limits_their_number(hub: EngineHub) -> None:
-    live = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
+LIVE = b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"
+LAST_LIVE = LIVE.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
+
+
+def _connect(server: DashboardServer, sent: bytes = b"") -> socket.socket:
+    url = urlsplit(server.url)
+    connection = socket.create_connection((url.hostname, url.port), timeout=PATIENCE_S)
+    connection.sendall(sent)
+    return connection
+
+
+def _is_closed(connection: socket.socket) -> bool:
+    with contextlib.suppress(ConnectionError):
+        return connection.recv(1) == b""
+    return True
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "::1"])
+def test_builtin_server_keeps_connections_alive_and_frees_its_port(hub: EngineHub, host: str) -> None:
+    if host == "::1" and has_listener(host, 0) is None:
+        pytest.skip("this host has no IPv6")
 
     async def main() -> None:
-        async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
-            last = live.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-            assert (await _exchange(server.url, live, live, last)).count(b"alive") == 3
-            port = int(server.url.rpartition(":")[2].strip("/"))
+        async with DashboardServer(Dashboard(hub), host, 0) as server:
+            with _connect(server, LIVE + LIVE + LAST_LIVE) as connection, connection.makefile("rb") as replies:
+                assert replies.read().count(b"alive") == 3
+            port = urlsplit(server.url).port
             with pytest.raises(BindFailed, match=str(port)):
-                await DashboardServer(Dashboard(hub), "127.0.0.1", port).__aenter__()
-            idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(CONNECTIONS_MAX_COUNT)]
-            assert b"alive" in await _exchange(server.url, last)
-            assert await asyncio.wait_for(idle[0][0].read(), 10) == b""  # Evicted to admit the new connection.
-        async with asyncio.timeout(10):
-            with contextlib.suppress(ConnectionError):
-                assert await idle[-1][0].read() == b""
-        for _, writer in idle:
-            await _close(writer)
+                await DashboardServer(Dashboard(hub), host, port).__aenter__()
+        async with DashboardServer(Dashboard(hub), host, port):
+            pass
 
     asyncio.run(main())
+    until_sync(lambda: not [each for each in threading.enumerate() if "waitress" in each.name], "threads remain")
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [b"", b"GET /live HTTP/1.1\r\nHo", b"POST /login HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{"],
+    ids=["idle", "slow-head", "slow-body"],
+)
+def test_probe_replaces_the_oldest_idle_connection(
+    hub: EngineHub, sent: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        with contextlib.ExitStack() as stack:
+            async with DashboardServer(Dashboard(hub), "127.0.0.1", 0) as server:
+                idle = [stack.enter_context(_connect(server, sent)) for _ in range(CONNECTIONS_MAX_COUNT)]
+                assert b"alive" in await _exchange(server.url, LAST_LIVE)
+                assert _is_closed(idle[0])
+            assert _is_closed(idle[-1])
+
+    caplog.set_level(logging.INFO)
+    asyncio.run(main())
+    assert not caplog.records
+
+
+def test_probes_get_through_while_requests_hang(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
+    entered, may_return = threading.Semaphore(0), threading.Event()
+    page = LIVE.replace(b"/live", b"/")
+
+    async def allow(_: object) -> bool:
+        entered.release()
+        return may_return.wait(PATIENCE_S)
+
+    async def main() -> None:
+        with contextlib.ExitStack() as stack:
+            async with DashboardServer(Dashboard(hub, allow), "127.0.0.1", 0) as server:
+                slow = [stack.enter_context(_connect(server, page)) for _ in range(REQUESTS_MAX_COUNT)]
+                assert all(entered.acquire(timeout=PATIENCE_S) for _ in slow)
+                further = [stack.enter_context(_connect(server, page)) for _ in range(2 * PROBE_THREADS_COUNT)]
+                assert {connection.recv(4096).split()[1] for connection in further} == {b"503"}
+                for path in (b"/live", b"/ready"):
+                    assert (await _exchange(server.url, LAST_LIVE.replace(b"/live", path))).split()[1] == b"200"
+                slow.pop().close()  # A client that gives up is not logged.
+                may_return.set()
+                assert {connection.recv(4096).split()[1] for connection in slow} == {b"200"}
+                assert stack.enter_context(_connect(server, page)).recv(4096).split()[1] == b"200"
+
+    caplog.set_level(logging.INFO)
+    asyncio.run(main())
+    assert not caplog.records
+
+
+def test_builtin_server_stops_although_a_request_hangs(hub: EngineHub, caplog: pytest.LogCaptureFixture) -> None:
+    entered, may_return, returned = threading.Event(), threading.Event(), threading.Event()
+
+    async def allow(_: object) -> bool:
+        entered.set()
+        may_return.wait(PATIENCE_S)
+        returned.set()
+        return True
+
+    async def main() -> None:
+        async with DashboardServer(Dashboard(hub, allow), "127.0.0.1", 0) as server:
+            connection = _connect(server, LIVE.replace(b"/live", b"/"))
+            assert entered.wait(PATIENCE_S)
+        with connection:
+            assert _is_closed(connection)
+
+    caplog.set_level(logging.INFO)
+    asyncio.run(main())
+    assert not returned.is_set()
+    may_return.set()
+    until_sync(lambda: not [each for each in threading.enumerate() if "waitress" in each.name], "threads remain")
+    assert not caplog.records
 
 
 def test_unknown_job_raises_jobnotfound(hub: EngineHub) -> None:
