@@ -4,7 +4,7 @@
 #   make test-slow            run the tests that CI adds: servers, the browser, kills, a partition, a deploy, the upgrade
 #   make test-ci              run the tests of both targets above, which is faster than one after the other
 #   make test-newest          run a short set of tests with the newest Django and warnings as errors; NEWEST=python3.16
-#   make test-lowest          run a short set with the lowest allowed versions of pyzmq and msgpack
+#   make test-lowest          run a short set with the lowest allowed versions of the dependencies
 #   make test-lowest-integrations   test each integration with its lowest version; a part of the release tier
 #   make test-free-threaded   run a short set on a Python without the GIL; FREE_THREADED=python3.15t
 #   make test-macos           run a short set under an imitation of macOS; MACOS_TESTS=tests runs all quick tests
@@ -58,8 +58,9 @@ REPORT := -q $(if $(DURATIONS),--durations $(DURATIONS))
 PYTEST := $(BIN)/python -m pytest $(REPORT)
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 
-# These tests reach every part that depends on the version of pyzmq or msgpack.
+# These tests reach every part that depends on the version of a dependency.
 COMPAT_TESTS := tests/unit/model/codec/test_values.py tests/unit/model/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
+	tests/unit/dashboard/test_site.py tests/unit/system/os/test_facts.py \
 	$(patsubst %,tests/integration/test_%.py,client large_payloads)
 # These tests reach the parts that depend on the version of Django. In .venv, django-celery-beat holds that version back.
 # One test forks a process with threads on purpose, and Python's warning about that would be an error here.
@@ -122,7 +123,7 @@ venv-newest venv-lowest venv-free-threaded: venv-%:
 # With this variable, no extension module switches the GIL back on, and a Python that needs the GIL does not start.
 test-free-threaded: export PYTHON_GIL = 0
 test-newest test-lowest test-free-threaded: test-%: venv-%
-	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
+	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack|psutil|waitress)=='
 	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest $(REPORT) $(PARALLEL) -m "not release" $(COMPAT_TESTS)
 
 # Old libraries use what Python has deprecated since.

@@ -15,7 +15,7 @@ import pytest
 import zhero
 
 NEEDED = """
-asyncio zmq zmq.utils.z85 msgpack
+asyncio zmq zmq.utils.z85 msgpack psutil
 array base64 bisect ctypes dataclasses datetime decimal fcntl gc hashlib importlib.util ipaddress json pathlib queue
 random resource unicodedata urllib.parse uuid
 """
@@ -97,7 +97,7 @@ def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
     packages = {".".join(name.split(".")[:depth]) for name in done.stdout.split() for depth in (1, 2, 3)}
     engine = {"zhero._core", "zhero._runtime.history", "zhero._api.hub", "zhero._api.queries", "zhero._api.client"}
-    assert not packages & {"zmq", "sqlite3", *engine}
+    assert not packages & {"zmq", "sqlite3", "psutil", *engine}
 
 
 def modules_of_command(*arguments: str, folder: Path) -> set[str]:
@@ -116,6 +116,7 @@ def test_help_loads_only_the_parser(tmp_path: Path) -> None:
         "asyncio",
         "importlib.metadata",
         "msgpack",
+        "psutil",
         "zmq",
         "zhero._model.schema",
         "zhero._runtime.driver",

@@ -41,7 +41,11 @@ def report_darwin() -> None:
 
 def require_existing(path: object) -> None:
     if isinstance(path, str | bytes | os.PathLike) and f"{os.fsdecode(path)}/".startswith(MISSING_DIRECTORIES):
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
+        frame = sys._getframe()
+        while frame is not None and not str(frame.f_globals.get("__name__")).startswith("psutil"):
+            frame = frame.f_back
+        if frame is None:  # On a Mac, psutil gets the same facts from the kernel.
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
 
 
 def hide_directories() -> None:

@@ -6,11 +6,10 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-MOUNT_TABLE = Path("/proc/self/mountinfo")
+import psutil
+
 WINDOWS_SHARE = "unc"
 """The type of every directory that Windows reaches by a network path, even through a drive letter."""
-_STATFS_BYTES, _STATFS_TYPE_NAME = 2168, slice(72, 88)
-"""The size of macOS's `struct statfs`, and the position of `f_fstypename` in it."""
 
 
 class Space(NamedTuple):
@@ -26,13 +25,8 @@ def disk_space(folder: Path) -> Space | None:
     Raises:
         OSError: The directory cannot be examined.
     """
-    if sys.platform == "win32":
-        import shutil  # Not on other systems, where a node starts faster without it.
-
-        total_bytes, _, free_bytes = shutil.disk_usage(folder)
-        return Space(total_bytes, free_bytes) if total_bytes else None
-    disk = os.statvfs(folder)
-    return Space(disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize) if disk.f_blocks else None
+    disk = psutil.disk_usage(str(folder))
+    return Space(disk.total, disk.free) if disk.total else None
 
 
 def file_system_type(folder: Path) -> str | None:
@@ -40,26 +34,11 @@ def file_system_type(folder: Path) -> str | None:
     if sys.platform == "win32":
         drive = Path(os.path.realpath(folder)).drive
         return WINDOWS_SHARE if drive.startswith("\\\\") and not drive.endswith(":") else None
-    try:
-        device = folder.stat().st_dev
-        lines = MOUNT_TABLE.read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError:
-        return _type_from_statfs(folder) if sys.platform == "darwin" else None
-    for line in lines:
-        # The format is "ID PARENT MAJOR:MINOR ... - TYPE SOURCE OPTIONS"; see proc_pid_mountinfo(5).
-        mount, _, file_system = line.partition(" - ")
-        if mount.split()[2:3] == [f"{os.major(device)}:{os.minor(device)}"]:
-            return file_system.partition(" ")[0].removeprefix("fuse.")
-    return None
-
-
-def _type_from_statfs(folder: Path) -> str | None:
-    with contextlib.suppress(ImportError):  # Python can be built without ctypes.
-        import ctypes
-
-        library, result = ctypes.CDLL(None), ctypes.create_string_buffer(_STATFS_BYTES)
-        # On Intel processors, the plain name belongs to an older structure.
-        statfs = getattr(library, "statfs$INODE64", None) or library.statfs
-        if statfs(bytes(folder), result) == 0:
-            return result.raw[_STATFS_TYPE_NAME].partition(b"\0")[0].decode(errors="replace") or None
+    with contextlib.suppress(OSError):
+        # Of several mounts at one path, the last one is visible.
+        types = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+        folder = folder.resolve(strict=True)
+        for path in (folder, *folder.parents):
+            if path in types and path.is_mount():  # The table also lists mounts that a later one has covered.
+                return types[path].removeprefix("fuse.")
     return None

@@ -14,6 +14,8 @@ import weakref
 from collections.abc import Mapping, Sequence
 from typing import NoReturn
 
+lazy import psutil
+
 from . import forks
 
 HAS_SESSIONS = sys.platform != "win32"
@@ -173,20 +175,12 @@ def describe_exit(code: int) -> str:
         return f"was killed by signal {-code}"
 
 
-def exists(pid: int) -> bool | None:
+def exists(pid: int) -> bool:
     """Return whether a process exists, even if another user owns it."""
-    if sys.platform == "win32":  # There, signal 0 is Ctrl-C.
-        from . import windows_processes
-
-        return windows_processes.exists(pid)
-    else:
-        try:
-            os.kill(pid, 0)
-        except ProcessLookupError, OverflowError:
-            return False
-        except OSError as error:
-            return isinstance(error, PermissionError) or None
-        return True
+    try:
+        return psutil.pid_exists(pid)
+    except OverflowError:
+        return False
 
 
 def find_interpreter() -> str:

@@ -1,27 +1,24 @@
 """The processor time and the memory that this process and its threads use."""
 
 import contextlib
-import os
 import sys
 import threading
 import time
+
+import psutil
 
 if sys.platform != "win32":
     import resource
 
 
 def resident_bytes() -> int:
-    """Return the resident memory of this process. On macOS, and on any other Unix without /proc, return its peak."""
-    if sys.platform == "win32":
-        from . import windows_processes
-
-        return windows_processes.working_set_bytes()
-    else:
-        try:
-            with open("/proc/self/statm", "rb", buffering=0) as file:
-                return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        except OSError:
-            return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    """Return the resident memory of this process, or its peak if Linux cannot read /proc."""
+    try:
+        return psutil.Process().memory_info().rss
+    except psutil.Error, OSError:  # A job may have used up the file descriptors.
+        if sys.platform != "linux":
+            raise
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 def wait_count() -> int | None:

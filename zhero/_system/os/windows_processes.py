@@ -1,4 +1,4 @@
-"""The process functions of Windows that the standard library lacks. Only `processes` and `usage` import this module."""
+"""The job objects of Windows, which the standard library and psutil lack. Only `processes` imports this module."""
 
 import ctypes
 import sys
@@ -6,13 +6,12 @@ from ctypes import wintypes
 
 assert sys.platform == "win32"
 
-_SYNCHRONIZE, _SET_QUOTA, _TERMINATE = 0x100000, 0x100, 0x1
-_ERROR_INVALID_PARAMETER = 87
+_SET_QUOTA, _TERMINATE = 0x100, 0x1
 _EXTENDED_LIMIT_INFORMATION = 9
 _DIE_ON_UNHANDLED_EXCEPTION, _BREAKAWAY_OK, _KILL_ON_JOB_CLOSE = 0x400, 0x800, 0x2000
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
-_kernel.CreateJobObjectW.restype = _kernel.OpenProcess.restype = _kernel.GetCurrentProcess.restype = wintypes.HANDLE
+_kernel.CreateJobObjectW.restype = _kernel.OpenProcess.restype = wintypes.HANDLE
 
 
 class _BasicLimits(ctypes.Structure):  # JOBOBJECT_BASIC_LIMIT_INFORMATION
@@ -28,16 +27,6 @@ class _BasicLimits(ctypes.Structure):  # JOBOBJECT_BASIC_LIMIT_INFORMATION
 
 class _ExtendedLimits(ctypes.Structure):  # JOBOBJECT_EXTENDED_LIMIT_INFORMATION
     _fields_ = (("basic", _BasicLimits), ("io_counters", ctypes.c_uint64 * 6), ("memory", ctypes.c_size_t * 4))
-
-
-class _MemoryCounters(ctypes.Structure):  # PROCESS_MEMORY_COUNTERS
-    _fields_ = (
-        ("size", wintypes.DWORD),
-        ("page_faults", wintypes.DWORD),
-        ("peak_working_set", ctypes.c_size_t),
-        ("working_set", ctypes.c_size_t),
-        ("pools_and_page_file", ctypes.c_size_t * 6),
-    )
 
 
 def _checked(result: int | None) -> int:
@@ -75,20 +64,3 @@ class JobObject:
 
     def close(self) -> None:
         _kernel.CloseHandle(self._handle)
-
-
-def exists(pid: int) -> bool | None:
-    if not 0 < pid < 2**32:  # ctypes would truncate the number
-        return False
-    if not (handle := _kernel.OpenProcess(_SYNCHRONIZE, False, wintypes.DWORD(pid))):
-        return False if ctypes.get_last_error() == _ERROR_INVALID_PARAMETER else None
-    try:  # A process that has exited can be opened as long as another process has a handle to it.
-        return bool(_kernel.WaitForSingleObject(wintypes.HANDLE(handle), 0))
-    finally:
-        _kernel.CloseHandle(wintypes.HANDLE(handle))
-
-
-def working_set_bytes() -> int:
-    counters, process = _MemoryCounters(), wintypes.HANDLE(_kernel.GetCurrentProcess())
-    _checked(_kernel.K32GetProcessMemoryInfo(process, ctypes.byref(counters), ctypes.sizeof(counters)))
-    return int(counters.working_set)

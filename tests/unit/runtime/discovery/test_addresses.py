@@ -6,7 +6,6 @@ import asyncio
 import os
 import select
 import socket
-import sys
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -97,7 +96,6 @@ def test_interface_address_is_used_if_there_is_no_default_route(monkeypatch: pyt
     assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://10.0.0.3:7040"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="uses Linux interface names")
 def test_reported_interface_addresses_can_be_bound() -> None:
     for family in (socket.AF_INET, socket.AF_INET6):
         for address in _addresses(family):
@@ -108,7 +106,7 @@ def test_reported_interface_addresses_can_be_bound() -> None:
 
 def test_host_without_an_address_falls_back_to_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero._runtime.discovery.addresses._address_towards", lambda host, family: None)
-    monkeypatch.setattr(socket, "if_nameindex", lambda: [])
+    monkeypatch.setattr("psutil.net_if_addrs", dict)
     assert public_endpoints("tcp://0.0.0.0:7040", "tcp://0.0.0.0:7041", None, []).endpoint == "tcp://127.0.0.1:7040"
     assert public_endpoints("tcp://[::]:7040", "tcp://[::]:7041", None, []).endpoint == "tcp://[::1]:7040"
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,16 +14,13 @@ from zhero._runtime.discovery.mounts import network_warning
 
 def mount(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the mount table say that `folder` is on a file system of this kind."""
-    device, table = folder.stat().st_dev, folder / "mountinfo"
-    table.write_text(
-        "35 1 999:1 / /mnt rw - nfs server:/other rw\n"
-        f"36 1 {os.major(device)}:{os.minor(device)} / /srv/my\\040shop rw shared:1 - {kind} server:/shop rw\n"
-    )
-    monkeypatch.setattr("zhero._system.os.disks.MOUNT_TABLE", table)
+    table = [SimpleNamespace(mountpoint=str(path), fstype=kind) for path in folder.resolve().parents]
+    table.append(SimpleNamespace(mountpoint=str(folder.resolve()), fstype="nfs"))  # covered by a later mount
+    monkeypatch.setattr("psutil.disk_partitions", lambda all: table)
 
 
 @pytest.mark.parametrize(
-    "kind", ["nfs4", "cifs", "fuse.sshfs", "virtiofs", "fakeowner", "ext4", "overlay", "fuse.bindfs"]
+    "kind", ["nfs4", "cifs", "smbfs", "fuse.sshfs", "virtiofs", "fakeowner", "ext4", "overlay", "fuse.bindfs"]
 )
 def test_only_remote_file_systems_get_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     mount(tmp_path, kind, monkeypatch)

@@ -57,6 +57,8 @@ def test_more_backups_lower_the_default_but_not_a_configured_value(tmp_path: Pat
 def test_history_gets_a_quarter_of_a_small_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, volume_mib: int, expected_mib: int
 ) -> None:
-    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=volume_mib, f_bavail=0, f_frsize=MIB))
+    monkeypatch.setattr(
+        os, "statvfs", lambda _: SimpleNamespace(f_blocks=volume_mib, f_bavail=0, f_bfree=0, f_frsize=MIB)
+    )
     assert resolve(data_dir=tmp_path).history_bytes == expected_mib * MIB
     assert resolve(data_dir=tmp_path, history_bytes="100MiB").history_bytes == 100 * MIB

@@ -33,7 +33,9 @@ def test_database_shrinks_if_its_copy_fits(tmp_path: Path, monkeypatch, free_mib
         db.execute("CREATE TABLE jobs (arguments)")
         db.executemany("INSERT INTO jobs VALUES (zeroblob(?))", [[28 * MIB], [20 * MIB]])
         db.execute("DELETE FROM jobs WHERE rowid = 2")
-        monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=120, f_bavail=free_mib, f_frsize=MIB))
+        monkeypatch.setattr(
+            os, "statvfs", lambda _: SimpleNamespace(f_blocks=120, f_bavail=free_mib, f_bfree=free_mib, f_frsize=MIB)
+        )
         space = DiskSpace(tmp_path)
         space.measure(db)
     assert space.should_vacuum(is_full=True) is should_vacuum
