@@ -382,8 +382,8 @@ LINES: dict[str, LineMutation] = {
     "cron uses the engine clock as the wall clock": LineMutation(
         "P4",
         "_core.dispatch.schedules.cron_scheduler",
-        "self._calendar.wall_offset_ms = wall_offset_ms",
-        "pass",
+        "self._time = time",
+        "self._time = time = Time()",
         "calendar",
     ),
     "plan() restarts an unchanged schedule": LineMutation(

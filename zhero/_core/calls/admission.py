@@ -341,7 +341,7 @@ class Admission:
             return found
         if was_postponed or latest in call.cancelled:
             return None
-        ended_at_ms += self._member_list.pauses.wall_clock_offset_ms
+        ended_at_ms += self._member_list.time.wall_offset_ms
         if call.first_sent_at_ms and call.first_sent_at_ms <= ended_at_ms + CLOCK_ERROR_MS:
             return not_accepted(first)  # The call may have created the job, or may have been made just after its end.
         return found if 0 < call.called_at_ms < ended_at_ms - STORED_CALL_MARGIN_MS else None
@@ -440,7 +440,7 @@ class Admission:
     ) -> tuple[Accepted | Refused, int]:
         if 0 < rule.max_wait_ms < call.delay_ms:
             call = replace(call, delay_ms=rule.max_wait_ms)
-        wall_offset_ms = self._member_list.pauses.wall_clock_offset_ms
+        wall_offset_ms = self._member_list.time.wall_offset_ms
         header = self._header(call, now_ms)
         self._unique.process_pending(log, now_ms)
         merged = deduplicate(log.shard, header, rule, call, new, self._codec, now_ms, wall_offset_ms)
@@ -555,7 +555,7 @@ class Admission:
         return known
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
-        header = self._headers.for_call(call, self._member_list.pauses.wall_clock_ms(now_ms))
+        header = self._headers.for_call(call, self._member_list.time.wall_ms(now_ms))
         self._remember_queue(header)
         return header
 

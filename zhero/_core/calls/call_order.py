@@ -54,7 +54,7 @@ class CallOrder:
             return
         if call.delay_ms or call.steps or self._forwarded_count >= WAITING_MAX_COUNT:
             return
-        header = JobHeaders(members.specs, members.signatures).for_call(call, members.pauses.wall_clock_ms(now_ms))
+        header = JobHeaders(members.specs, members.signatures).for_call(call, members.time.wall_ms(now_ms))
         key = priority_of(header, own.queue.policies), work_of(header, own.queue.policies)
         if (key in self.forwarded or key in own.queue.ready_since()) and not members.lacking(Feature.JOBS_IN_LINE):
             jobs = [job for job, _ in call.jobs]

@@ -187,7 +187,7 @@ class Courier:
                 old.append(record)
             else:
                 yield record.job, parcel
-        yield from self._codec.mail.convert(old, self._member_list.pauses.wall_clock_offset_ms) if old else ()
+        yield from self._codec.mail.convert(old, self._member_list.time.wall_offset_ms) if old else ()
 
     def _queue(self, log: ShardLog, parcels: list[tuple[JobId, Parcel]]) -> None:
         for row, parcel in parcels:

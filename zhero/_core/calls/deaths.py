@@ -15,7 +15,7 @@ def witnessed_deaths(members: MemberList, now_ms: int) -> list[Death]:
     """Return the deaths that this node has seen, without those of processes that have rejoined since."""
     # A later incarnation of a process replaces the earlier ones.
     last = {(it.node, it.boot): members.departed[it] for it in sorted(members.departed)}
-    wall_ms = members.pauses.wall_clock_ms(now_ms)
+    wall_ms = members.time.wall_ms(now_ms)
     return latest_deaths(
         Death(item.info, wall_ms - (now_ms - item.since_ms), _is_directory_in_use(members, item))
         for item in last.values()

@@ -89,7 +89,7 @@ class Eraser:
         shards.watch_imports(self._check_import)
 
     def _matcher(self) -> Matcher:
-        return Matcher(self._table.erasures, self._members.pauses.wall_clock_offset_ms)
+        return Matcher(self._table.erasures, self._members.time.wall_offset_ms)
 
     # --- the call -----------------------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Eraser:
         """Store the erasures of a query, and return this node's progress."""
         if (refused := self.check(call)) is not None:
             return refused
-        wall_ms, local = self._members.pauses.wall_clock_ms(now_ms), self._members.local
+        wall_ms, local = self._members.time.wall_ms(now_ms), self._members.local
         # This query may arrive after the call has returned, so the present time is no substitute for the moment.
         moment_ms = dict(call.clocks).get(local.incarnation.node)
         self._notice_erasures(must_block=True)
@@ -196,7 +196,7 @@ class Eraser:
 
     def _stop_runs(self) -> None:
         """Stop this worker's runs of erased jobs. After a partition, no primary may know of them any more."""
-        local, offset_ms = self._members.local.incarnation, self._members.pauses.wall_clock_offset_ms
+        local, offset_ms = self._members.local.incarnation, self._members.time.wall_offset_ms
         for job, it in self._worker.assignments.in_flight.items():
             # Another primary's clock may differ. The start is a safe substitute, because it follows the enqueue.
             is_own = (shard_id := it.assigned_by or it.shard_id) is not None and shard_id.primary == local

@@ -36,7 +36,7 @@ class ErasureGuard:
             return call
         if any(self.is_being_erased(carried, now_ms) for carried in own_carried(call) or [call.carried]):
             return None
-        return erasures.spare(call, members.pauses.wall_clock_ms(now_ms))
+        return erasures.spare(call, members.time.wall_ms(now_ms))
 
     def without_erased(self, call: Enqueue) -> Enqueue | None:
         """Return a call from an inbox or an outbox without the jobs that certainly precede an erasure."""

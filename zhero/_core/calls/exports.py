@@ -180,7 +180,7 @@ class Exports:
             _detach(export)
             return ExportPage(Chunk(), is_last=True, pauses=pauses.active)
         shard, chunk = page
-        return ExportPage(chunk.shifted(pauses.wall_clock_offset_ms), shard)
+        return ExportPage(chunk.shifted(self._member_list.time.wall_offset_ms), shard)
 
     def tick(self, now_ms: int) -> None:
         """Drop the snapshots that the caller has abandoned."""

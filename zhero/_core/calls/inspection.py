@@ -195,7 +195,7 @@ class Inspection:
             ],
             waits_ms=max((shard.jobs.oldest_wait_ms(now_ms) for shard in self._reported.for_queries()), default=0),
             limited={name: count for log in self._shards for name, count in waits.count_by_limit(log.shard).items()},
-            losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
+            losses=self._member_list.losses.current(self._member_list.time.wall_ms(now_ms)),
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.jobs.count(JobState.HELD) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if self._journal.is_disk_full else [],

@@ -37,7 +37,6 @@ from zhero._model.schema.requests import Enqueue
 from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK, stores_records
 from zhero._model.schema.timestamps import deadline_after
 
-from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.waiters import Waiters
 from ..effects.buffer import EffectBuffer
 from ..journal.writer import JournalWriter
@@ -148,7 +147,6 @@ class Intake:
         detector: FailureDetector,
         shards: LocalShards,
         readiness: Readiness,
-        dispatcher: Dispatcher,
         waiters: Waiters,
         journal: JournalWriter,
         profile: Profile,
@@ -160,7 +158,6 @@ class Intake:
         self._detector = detector
         self._shards = shards
         self._readiness = readiness
-        self._dispatcher = dispatcher
         self._waiters = waiters
         self._journal = journal
         self._profile = profile
@@ -206,7 +203,7 @@ class Intake:
         puts: list[Put] = []
         for given in (spared,) if spared.merged is None else split_by_delay(spared):
             part = self._admission.due_times.align(given, now_ms)
-            header = grant.headers.for_call(part, self._member_list.pauses.wall_clock_ms(now_ms))
+            header = grant.headers.for_call(part, self._member_list.time.wall_ms(now_ms))
             due_at_ms = deadline_after(now_ms, part.delay_ms) if part.delay_ms else 0
             # A returning primary may bring an at-most-once job back much later, so its id is remembered.
             put = Put(header, part.jobs, now_ms, due_at_ms, header.once, False, grant.log_id)
@@ -375,7 +372,7 @@ class Intake:
 
     def _close(self) -> None:
         self.withdraw()
-        self.take(self._dispatcher.now_ms)
+        self.take(self._member_list.time.now_ms)
 
     def _granted_tasks(self, witness: MemberInfo | None) -> frozenset[str]:
         """Return the tasks whose jobs need no coordination. A witness suits only the tasks with one backup."""

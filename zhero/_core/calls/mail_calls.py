@@ -176,7 +176,7 @@ class MailCalls:
 
     def _stamped(self, log: ShardLog, letters: Iterable[Letter], last_us: int, now_ms: int) -> list[Letter]:
         """Give letters the origin of the log's next entry. A new one also gets a time after all earlier ones."""
-        at_us = max(1000 * self._member_list.pauses.wall_clock_ms(now_ms), last_us + 1)
+        at_us = max(1000 * self._member_list.time.wall_ms(now_ms), last_us + 1)
         log_id, index = log_id_of(log.id), log.last_index + 1
         return [
             replace(letter, at_us=letter.at_us or at_us + number, log_id=log_id, index=index)

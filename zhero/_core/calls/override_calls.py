@@ -58,7 +58,7 @@ class OverrideCalls:
         """Replace or remove an override, and reply when every member has the change."""
         if self._cluster_calls.is_confirming(caller):  # The client has resent a call that is in progress.
             return
-        update = self._make_update(call, self._member_list.pauses.wall_clock_ms(now_ms))
+        update = self._make_update(call, self._member_list.time.wall_ms(now_ms))
         if (refused := self._check(call, update)) is not None:
             self._replies.send(caller, refused)
             return

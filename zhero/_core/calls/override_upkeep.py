@@ -48,7 +48,7 @@ class OverrideUpkeep:
             self.declared = DeclaredLimits(policies, self._codec)
         if self._member_list.renames.current_names != self._renames:
             self._renames = self._member_list.renames.current_names
-            self._table.copy_to_other_names(self._member_list.pauses.wall_clock_ms(now_ms))
+            self._table.copy_to_other_names(self._member_list.time.wall_ms(now_ms))
         self._update_policies()
 
     def _update_policies(self) -> None:
@@ -58,7 +58,7 @@ class OverrideUpkeep:
 
     def publish(self, overrides: list[LimitOverride], now_ms: int) -> None:
         """Apply new records on this node, and send them to the other members."""
-        self._table.merge(overrides, self._member_list.pauses.wall_clock_ms(now_ms))
+        self._table.merge(overrides, self._member_list.time.wall_ms(now_ms))
         self._apply_changes()
         self._sync.announce(overrides)
 
@@ -119,16 +119,16 @@ class OverrideUpkeep:
 
     def report(self, override: LimitOverride, now_ms: int, *, has_expired: bool = False) -> None:
         """Emit the event for a change. Only one member does, so that the log has one line for each change."""
-        ends_in_ms = override.until_ms and max(0, override.until_ms - self._member_list.pauses.wall_clock_ms(now_ms))
+        ends_in_ms = override.until_ms and max(0, override.until_ms - self._member_list.time.wall_ms(now_ms))
         shown = self.declared.redact(override)
         self._effects.emit(LimitOverridden(shown, ends_in_ms, has_expired))
 
     def tick(self, now_ms: int) -> None:
         """End the overrides that have expired."""
-        for override in self._table.expire(self._member_list.pauses.wall_clock_ms(now_ms)):
+        for override in self._table.expire(self._member_list.time.wall_ms(now_ms)):
             if self._shards.delayed is not None and self._table.current_name(override.name) == override.name:
                 self.report(override, now_ms, has_expired=True)
 
     def deadline_ms(self) -> int | None:
         at_ms = self._table.next_expiry_ms
-        return None if at_ms is None else at_ms - self._member_list.pauses.wall_clock_offset_ms
+        return None if at_ms is None else at_ms - self._member_list.time.wall_offset_ms

@@ -132,7 +132,7 @@ class Restores:
         # The jobs take no more bytes than the rows that they replace.
         refused = self._admission.check_capacity(call.job_count, 0, log)
         if refused is None:
-            receipt = RestoreReceipt(self._member_list.pauses.wall_clock_ms(now_ms), call.export, call.upload)
+            receipt = RestoreReceipt(self._member_list.time.wall_ms(now_ms), call.export, call.upload)
             log.append(Imported(log.id, Chunk(restores=[receipt])))
             self._next_at_ms = now_ms
         return refused
@@ -170,7 +170,7 @@ class Restores:
             self._overrides.publish(part.overrides, now_ms)
         export = log.shard.restores.rows()[row].export
         for chunk in part.chunks:
-            self._add_chunk(log, export, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
+            self._add_chunk(log, export, chunk.shifted(-self._member_list.time.wall_offset_ms), now_ms)
         for counts in (self._merged_counts, self._replaced_counts):
             if len(counts) > COUNTED_EXPORTS_MAX_COUNT:
                 del counts[next(iter(counts))]
@@ -183,7 +183,7 @@ class Restores:
         known = {job for local in self._shards for job in local.shard.known_jobs(ids)}
         self._unique.process_pending(log, now_ms)
         records = [record for record in (*chunk.records, *chunk.dead) if record.job not in known]
-        successors = deduplicate_import(log.shard, records, now_ms, self._member_list.pauses.wall_clock_offset_ms)
+        successors = deduplicate_import(log.shard, records, now_ms, self._member_list.time.wall_offset_ms)
         merged = [record for record in records if record.job in successors and record.state is not JobState.DEAD]
         self._merged_counts[export] += len(merged)
         self._replaced_counts[export] += sum(map(log.shard.jobs.is_live, successors))

@@ -221,7 +221,7 @@ class Routing:
 
     def _with_earlier_cancellations(self, call: Enqueue, since_ms: int) -> Enqueue:
         """Add what the owner needs to tell whether a cancelled job came from this call or from an earlier one."""
-        at_ms = call.called_at_ms or call.first_sent_at_ms or self._member_list.pauses.wall_clock_ms(since_ms)
+        at_ms = call.called_at_ms or call.first_sent_at_ms or self._member_list.time.wall_ms(since_ms)
         # A failover makes a job's end appear later by the latency of a message, so the time alone is not enough.
         jobs = [job for ended_ms, job in self._cancelled if -CLOCK_ERROR_MS <= at_ms - ended_ms <= CANCELLED_RECENT_MS]
         return replace(call, first_sent_at_ms=0 if call.called_at_ms else at_ms, cancelled=jobs)
@@ -291,7 +291,7 @@ class Routing:
             if type(request.call) is AwaitResult:
                 self._likely.record(request.call.job, sender)
             elif isinstance(request.call, CancelJob | DiscardFailedJob) and answer == ActionResult(True):
-                self._cancelled.append((self._member_list.pauses.wall_clock_ms(now_ms), request.call.job))
+                self._cancelled.append((self._member_list.time.wall_ms(now_ms), request.call.job))
             self._reply(request.caller, request.correct_refusal(answer))
             for incarnation in request.awaiting:
                 if incarnation != sender:

@@ -151,7 +151,7 @@ class TaskTables:
         return any(self._member_list.pauses.partial_rules(header, params, self._shards.policies))
 
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
-        now = self._member_list.pauses.wall_clock_ms(now_ms)
+        now = self._member_list.time.wall_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
         where = redact_filter(pause, self._shards.policies).where
         self._effects.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))

@@ -84,7 +84,7 @@ class WaitExplainer:
         }
         for cause, rules in rules_by_cause.items():
             if ends_ms := [rule.until_ms for rule in rules if rule is not None]:
-                return Wait(cause, until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
+                return Wait(cause, until_ms=max(ends_ms) - self._member_list.time.wall_offset_ms if all(ends_ms) else 0)
         return None
 
     def _workers(self, work: WorkKey) -> list[Member]:

@@ -198,7 +198,7 @@ class Components:
         )
         self.fanout = FanOut(members, shards)
         self.waiters = Waiters(members, shards, self.limits, effects)
-        self.limit_pauses = LimitPauses(shards, members.pauses, effects, codec.read_param)
+        self.limit_pauses = LimitPauses(shards, members.time, effects, codec.read_param)
         self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, codec, effects)
         self.finished = FinishedJobs(
             members, shards, self.waiters, self.fanout, self.scheduler, effects, self.limits.backups
@@ -388,7 +388,6 @@ class Components:
             self.membership.detector,
             self.shards,
             self.readiness,
-            self.dispatcher,
             self.waiters,
             self.journal,
             self.profile,

@@ -93,7 +93,7 @@ class Rounds:
         parts = self._parts
         pending_work, effects, link = self._pending_work, parts.effects, parts.membership.link
         self.has_more = False
-        parts.dispatcher.now_ms = now_ms
+        parts.members.time.now_ms = now_ms
         if pending_work.cluster:
             self._process_cluster(now_ms)
             # Callers must stop accepting jobs locally before a member with another directory or release gets entries.

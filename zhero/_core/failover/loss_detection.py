@@ -94,7 +94,7 @@ class LossDetection:
         )
 
     def _awaited_losses(self, now_ms: int) -> list[ShardLoss]:
-        losses = self._losses.current(self._members.pauses.wall_clock_ms(now_ms))
+        losses = self._losses.current(self._members.time.wall_ms(now_ms))
         delayed = [loss for loss in losses if loss.shard_id.name == "delayed"]
         return [loss for loss in delayed if loss.awaits_journal and not loss.is_given_up]
 
@@ -103,7 +103,7 @@ class LossDetection:
         for watch in self._watches.values():
             watch.is_given_up = True
         if losses := [replace(loss, is_given_up=True) for loss in self._awaited_losses(now_ms)]:
-            self._publish(losses, self._members.pauses.wall_clock_ms(now_ms))
+            self._publish(losses, self._members.time.wall_ms(now_ms))
 
     def _publish(self, losses: list[ShardLoss], wall_ms: int) -> None:
         self._losses.merge(losses, wall_ms)
@@ -139,7 +139,7 @@ class LossDetection:
 
     def process_pending(self, now_ms: int) -> None:
         """Check the watched shards, and mark the lost shards that have returned."""
-        wall_ms = self._members.pauses.wall_clock_ms(now_ms)
+        wall_ms = self._members.time.wall_ms(now_ms)
         if recovered := [loss for loss in self._losses.current(wall_ms) if self._is_recovered(loss)]:
             self._losses.merge([replace(loss, is_recovered=True) for loss in recovered], wall_ms)
         # A journal can bring a record back after all nodes that saw the shard return are gone. Only its new primary
@@ -218,7 +218,7 @@ class LossDetection:
             return
         if not watch.jobs and any(map(members.get_by_node, watch.backups)):
             return  # A primary releases the backups of an empty shard when it stops, and its leave message can be lost.
-        info, wall_ms = watch.departed.info, members.pauses.wall_clock_ms(now_ms)
+        info, wall_ms = watch.departed.info, members.time.wall_ms(now_ms)
         awaits_journal = info.durable_disk or self._has_absent_durable_backup(watch)
         loss = ShardLoss(shard_id, info.incarnation, info.name, watch.jobs, wall_ms, awaits_journal)
         self._publish([replace(loss, is_given_up=watch.is_given_up)], wall_ms)

@@ -27,6 +27,7 @@ from zhero._model.schema.waits import FullTasks, is_full
 from zhero._system.errors import Bug
 from zhero._system.lazy_dataclass import dataclass
 
+from ..effects.time import Time
 from .losses import LossList
 from .overrides import Overrides
 from .pauses import Pauses
@@ -264,6 +265,7 @@ class MemberList:
         specs: The tasks of all members, by name. They are used to validate enqueue calls and schedules.
         job_specs: The tasks that stored jobs follow: `specs`, and the new names of renames that were rolled back.
         mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
+        time: The clocks of the local member. `clock_offset_ms` relates those of the others to them.
         matched_work: The kinds of jobs that `match_workers` has already processed.
         is_last_chance: Whether this node is stopping, and its ready jobs cannot wait for another node.
         has_local_tasks: Whether this node has defined its tasks. Until then they are unknown, not absent.
@@ -271,7 +273,8 @@ class MemberList:
 
     def __init__(self, local_info: MemberInfo, codec: Codec = NO_CODEC, pools: Sequence[str] = (ANY_QUEUE,)) -> None:
         self.renames = Renames()
-        self.pauses = Pauses(codec, self.renames)
+        self.time = Time()
+        self.pauses = Pauses(self.time, codec, self.renames)
         self.overrides = Overrides(self.renames)
         self.losses = LossList()
         self.shutdown = Shutdown()

@@ -454,7 +454,7 @@ class Membership:
         if not member.heartbeat_count and are_valid_pools(message.pools):
             self._member_list.set_slots(member, message.slots, message.pools)
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)
-        wall_ms = self._member_list.pauses.wall_clock_ms(now_ms)
+        wall_ms = self._member_list.time.wall_ms(now_ms)
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
         self.override_sync.handle_hash(sender, message.overrides_hash, now_ms)
         self._on_tasks_changed(now_ms)

@@ -147,7 +147,7 @@ class OverrideSync:
             if offset_ms is None:
                 converted = [record for record in page if not is_erasure(record)]
             else:  # Both clocks are rounded, which must not make a moment later either.
-                converted = _shifted(page, -self._member_list.pauses.wall_clock_offset_ms - offset_ms - 1)
+                converted = _shifted(page, -self._member_list.time.wall_offset_ms - offset_ms - 1)
             is_complete &= len(converted) == len(page)
             if converted:
                 size = sum(map(estimate_override_bytes, converted))
@@ -196,8 +196,8 @@ class OverrideSync:
         valid = [*filter(is_valid_override, message.overrides)]
         if len(valid) < len(message.overrides):
             self._effects.emit(PeerMisbehaved(sender, "the peer sent invalid overrides of limits"))
-        pauses, request = self._member_list.pauses, self._request
-        self._table.merge(_shifted(valid, pauses.wall_clock_offset_ms), pauses.wall_clock_ms(now_ms))
+        time, request = self._member_list.time, self._request
+        self._table.merge(_shifted(valid, time.wall_offset_ms), time.wall_ms(now_ms))
         if message.omits_erasures and request is None:  # Otherwise the sender's hash leads to a request.
             self._request_part(sender, 0, 0, now_ms)
         if message.next_bucket <= 0 or request is None or request.member != sender:

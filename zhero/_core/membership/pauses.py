@@ -25,6 +25,7 @@ from zhero._model.schema.selectors import ANY_TASK, selector_of
 from zhero._model.schema.stored_as_jobs import stores_records
 from zhero._model.schema.values import Header, Pause, WorkKey
 
+from ..effects.time import Time
 from .renames import Renames
 
 
@@ -40,11 +41,11 @@ class Pauses:
         known: All stored rules, including the tombstones. The list is replaced whenever a rule changes.
         tasks: Names of the tasks that are paused completely, and of the paused queues with `QUEUE_PAUSE_PREFIX`. The
             set is updated in place, so callers may keep it.
-        wall_clock_offset_ms: Wall clock minus engine clock.
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
 
-    def __init__(self, codec: Codec = NO_CODEC, renames: Renames | None = None) -> None:
+    def __init__(self, time: Time, codec: Codec = NO_CODEC, renames: Renames | None = None) -> None:
+        self._time = time
         self._renames = renames or Renames()
         self._codec = codec
         self._active: dict[tuple[str, bytes], Pause] = {}
@@ -53,7 +54,6 @@ class Pauses:
         # The rules with a filter, by task and then by their first tag or None. Many tenants can be paused at once.
         self._partial: dict[str, dict[tuple[str, str] | None, list[tuple[Matcher, Pause]]]] = {}
         self.tasks: set[str] = set()
-        self.wall_clock_offset_ms = 0
         self.has_changed = False
 
     @property
@@ -74,10 +74,6 @@ class Pauses:
     def _latest(self, key: tuple[str, bytes]) -> Pause | None:
         return self._active.get(key) or self._tombstones.get(key)
 
-    def wall_clock_ms(self, now_ms: int) -> int:
-        """Convert engine time to wall-clock time."""
-        return now_ms + self.wall_clock_offset_ms
-
     def lacks_capacity_for(self, pause: Pause) -> bool:
         """Return whether `pause` is a new rule that cannot be stored, because the table of rules is full."""
         return len(self._active) >= PAUSES_MAX_COUNT and (pause.task, pause.where) not in self._active
@@ -87,7 +83,7 @@ class Pauses:
 
         The rule's timestamp is later than that of every known rule for the same jobs, so the new rule takes precedence.
         """
-        previous, wall_ms = self._latest((task, where)), self.wall_clock_ms(now_ms)
+        previous, wall_ms = self._latest((task, where)), self._time.wall_ms(now_ms)
         at_ms = wall_ms if previous is None else max(wall_ms, previous.at_ms + 1)
         return Pause(task, where, at_ms, wall_ms + duration_ms if duration_ms else 0, lifted)
 
@@ -96,7 +92,7 @@ class Pauses:
 
         A rule for a renamed task is stored under each of its names, so it outlasts both the rename and a rollback.
         """
-        wall_ms, is_stored, affects_jobs = self.wall_clock_ms(now_ms), False, False
+        wall_ms, is_stored, affects_jobs = self._time.wall_ms(now_ms), False, False
         rules = [*updates]
         rules += [replace(rule, task=name) for rule in rules for name in self._renames.other_names(rule.task)]
         for pause in rules:
@@ -122,12 +118,12 @@ class Pauses:
 
     def tick(self, now_ms: int) -> None:
         """Turn the pause rules that have expired into tombstones."""
-        wall_ms = self.wall_clock_ms(now_ms)
+        wall_ms = self._time.wall_ms(now_ms)
         self._move([key for key, it in self._active.items() if 0 < it.until_ms <= wall_ms], self._tombstones)
 
-    def handle_clock_change(self, offset_ms: int, now_ms: int) -> None:
+    def handle_clock_change(self, now_ms: int) -> None:
         """Follow a change of the wall clock. The rules that ended only because it was ahead apply again."""
-        self.wall_clock_offset_ms, wall_ms = offset_ms, now_ms + offset_ms
+        wall_ms = self._time.wall_ms(now_ms)
         ended = self._tombstones.items()
         self._move([key for key, it in ended if it.until_ms > wall_ms and not it.is_lifted], self._active)
 
@@ -140,7 +136,7 @@ class Pauses:
     def deadline_ms(self) -> int | None:
         """Return the time, on the engine's clock, at which the next pause rule expires, or None."""
         end_times_ms = [pause.until_ms for pause in self._active.values() if pause.until_ms]
-        return min(end_times_ms) - self.wall_clock_offset_ms if end_times_ms else None
+        return min(end_times_ms) - self._time.wall_offset_ms if end_times_ms else None
 
     def _rebuild_index(self) -> None:
         self.has_changed = True

@@ -90,7 +90,7 @@ class Readiness:
 
     def why_not_deny_for_long(self, now_ms: int, *, is_custom_id: bool) -> Blocker | None:
         """Return the reason why such a job may exist out of reach. That can last for hours, so no caller waits."""
-        losses = self._members.losses.current(self._members.pauses.wall_clock_ms(now_ms))
+        losses = self._members.losses.current(self._members.time.wall_ms(now_ms))
         # Only a delayed shard stores custom ids.
         if any(loss.shard_id.name == "delayed" or not is_custom_id for loss in losses):
             return Blocker.LOSS

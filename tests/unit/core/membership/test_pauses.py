@@ -7,6 +7,7 @@ import pytest
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, T, form_cluster
 from zhero._core.calls.tasks import REMIND_MS
+from zhero._core.effects.time import Time
 from zhero._core.membership.pauses import Pauses
 from zhero._model.codec.matching import matches
 from zhero._model.codec.values import encode
@@ -173,7 +174,7 @@ def test_pausing_an_unknown_task_is_refused() -> None:
 def test_newer_update_of_a_pause_rule_wins_in_any_arrival_order() -> None:
     on, off = Pause("mail", at_ms=START_MS), Pause("mail", at_ms=START_MS + 1, is_lifted=True)
     for updates in ([on, off], [off, on]):
-        pauses = Pauses()
+        pauses = Pauses(Time())
         for update in updates:
             pauses.merge([update], START_MS)
         assert pauses.active == []

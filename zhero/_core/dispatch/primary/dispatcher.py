@@ -129,7 +129,7 @@ class Dispatcher:
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
         # Worker -> assignments that wait to be committed; no zero counts.
         self._uncommitted_counts: dict[WorkerKey, int] = {}
-        self.now_ms = 0  # the current engine time, for commit callbacks
+        self._time = member_list.time
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
         # the attempt of each job that was assigned at the last check
@@ -315,7 +315,7 @@ class Dispatcher:
                 log.when_durable(log.shard.limits.backups, partial(self._confirm_grants, limiter, rates))
 
     def _confirm_grants(self, limiter: Limiter, rates: list[PermitPool]) -> None:
-        limiter.confirm_grants(rates, self.now_ms)
+        limiter.confirm_grants(rates, self._time.now_ms)
         self._pending_work.dispatch = True
 
     def _waiting_work(self) -> set[WorkKey]:
@@ -603,7 +603,7 @@ class Dispatcher:
         if log.role is not Role.SERVING:
             return  # the next primary will check this assignment
         if record.cancel_requested:
-            append_final(log, Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
+            append_final(log, Done([job], [Outcome(Status.CANCELLED)], self._time.now_ms))
         elif worker == self._member_list.local.incarnation and not self._worker.capacity.accepts_jobs:
             log.append(Unassigned([job]))
         else:
@@ -612,15 +612,15 @@ class Dispatcher:
     def _start_within_rates(self, log: ShardLog, key: WorkerKey, job: JobId) -> None:
         """Start a job whose assignment has waited, or take it back if a rate limit does not allow a start now."""
         rates = _rates_of(log, [job])
-        exceeded = {rate for rate in rates if not rate.may_send(self.now_ms)}
+        exceeded = {rate for rate in rates if not rate.may_send(self._time.now_ms)}
         if not exceeded:
             for rate in rates:
-                rate.record_send(self.now_ms, job)
+                rate.record_send(self._time.now_ms, job)
             self._start(log, key, [job])
             return
         # The later jobs of these limits go back too, or they would overtake this one.
         later = [other for other in self._unsent if not exceeded.isdisjoint(_rates_of(log, [other]))]
-        self._take_back(log, [job, *later], self.now_ms)
+        self._take_back(log, [job, *later], self._time.now_ms)
         for rate in exceeded:
             rate.follow_sends()
 
@@ -653,7 +653,7 @@ class Dispatcher:
         if not jobs:
             return
         member = self._member_list.get(key[0])
-        batches = batch_runs(log.shard, jobs, {} if member is None else member.specs, self.now_ms)
+        batches = batch_runs(log.shard, jobs, {} if member is None else member.specs, self._time.now_ms)
         if key[0] == self._member_list.local.incarnation:
             self._worker.acceptance.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
         else:
@@ -665,7 +665,7 @@ class Dispatcher:
         """Send an assignment, without the large arguments that the worker has as a backup of the shard."""
         threshold = log.shard.limits.repeated_params_bytes
         if size > threshold and self._has_replica(log, worker):
-            self._flush_entries(log, self.now_ms)  # The replica must be up to date when the assignment arrives.
+            self._flush_entries(log, self._time.now_ms)  # The replica must be up to date when the assignment arrives.
             batches = without_params_above(message.batches, threshold)
             size -= sum([params_bytes(batch.jobs) for batch in message.batches])
             size += sum([params_bytes(batch.jobs) for batch in batches])

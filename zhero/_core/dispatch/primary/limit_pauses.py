@@ -19,7 +19,7 @@ from zhero._model.schema.values import Pause
 from zhero._model.schema.versions import Version
 
 from ...effects.buffer import EffectBuffer
-from ...membership.pauses import Pauses
+from ...effects.time import Time
 from ...replication.log import LocalShards, ShardLog
 from ...shard.permits import pool_key
 
@@ -50,15 +50,11 @@ def redact_filter(pause: Pause, policies: Policies) -> Pause:
 
 
 class LimitPauses:
-    """Pauses and resumes the limits of the delayed shard.
+    """Pauses and resumes the limits of the delayed shard."""
 
-    Args:
-        rules: The pause rules that users have set. Only their wall clock is used.
-    """
-
-    def __init__(self, shards: LocalShards, rules: Pauses, effects: EffectBuffer, read_param: ReadParam) -> None:
+    def __init__(self, shards: LocalShards, time: Time, effects: EffectBuffer, read_param: ReadParam) -> None:
         self._shards = shards
-        self._rules = rules
+        self._time = time
         self._effects = effects
         self._read_param = read_param
 
@@ -120,7 +116,7 @@ class LimitPauses:
             for limit in policy.limits:
                 if limit.name == history.name:
                     where = _as_filter(limit.by, HIDDEN_VALUE) if limit.by in policy.sensitive else pause.where
-                    since_ms, until_ms = map(self._rules.wall_clock_ms, (pause.since_ms, pause.until_ms))
+                    since_ms, until_ms = map(self._time.wall_ms, (pause.since_ms, pause.until_ms))
                     yield Pause(pause.task, where, since_ms, until_ms, limit=limit.name)
 
 

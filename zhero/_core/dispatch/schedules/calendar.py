@@ -13,6 +13,7 @@ from zhero._model.schema.schedules import TIMESTAMP_NUMBER_MIN
 from zhero._model.schema.values import TaskSpec
 from zhero._system.errors import TaskInvalid
 
+from ...effects.time import Time
 from ...shard.schedule_rules import latest_cron_time
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
@@ -34,18 +35,13 @@ class Calendar:
 
     Attributes:
         errors: For each task whose expression this process cannot evaluate, the reason.
-        wall_offset_ms: Wall clock minus engine clock, in milliseconds.
     """
 
-    def __init__(self, next_cron_time: NextCronTime) -> None:
+    def __init__(self, time: Time, next_cron_time: NextCronTime) -> None:
+        self._time = time
         self._next_cron_time = next_cron_time
         self._cache: dict[str, tuple[tuple[str, int], int | None]] = {}  # task -> (last query, its result)
         self.errors: dict[str, str] = {}
-        self.wall_offset_ms = 0
-
-    def wall_ms(self, now_ms: int) -> int:
-        """Convert a time on the engine clock to the wall clock."""
-        return now_ms + self.wall_offset_ms
 
     def next_time(self, spec: TaskSpec, time_ms: int) -> int | None:
         """Return the first time after `time_ms` that matches the task's cron expression.
@@ -76,14 +72,14 @@ class Calendar:
 
         `time_ms` is the run's scheduled time on the wall clock. The result includes the task's jitter.
         """
-        return max(1, self.due_wall_ms(spec, time_ms) - self.wall_offset_ms + CLOCK_MARGIN_MS)
+        return max(1, self.due_wall_ms(spec, time_ms) - self._time.wall_offset_ms + CLOCK_MARGIN_MS)
 
     def latest_due(self, spec: TaskSpec, done_until_ms: int, now_ms: int) -> int | None:
         """Return the time of a cron task's most recent run that is already due.
 
         Only runs after `done_until_ms` count. Return None if there is no such run.
         """
-        wall_now_ms = self.wall_ms(now_ms)
+        wall_now_ms = self._time.wall_ms(now_ms)
         first = self.next_time(spec, done_until_ms)
         if first is None or self.due_wall_ms(spec, first) > wall_now_ms:
             return None

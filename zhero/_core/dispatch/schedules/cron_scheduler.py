@@ -31,6 +31,7 @@ from zhero._model.schema.timestamps import time_until
 from zhero._model.schema.values import Header, Status, TaskSpec
 
 from ...effects.buffer import EffectBuffer
+from ...effects.time import Time
 from ...shard.shard import Shard
 from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar
 
@@ -54,6 +55,7 @@ class CronScheduler:
         effects: EffectBuffer,
         last_occurrences: Mapping[str, int],
         skipped: list[JobId],
+        time: Time,
         next_cron_time: NextCronTime,
     ) -> None:
         self.cluster_name = ""
@@ -63,16 +65,8 @@ class CronScheduler:
         self._effects = effects
         self._last_occurrences = last_occurrences
         self._skipped = skipped
-        self._calendar = Calendar(next_cron_time)
-
-    @property
-    def wall_offset_ms(self) -> int:
-        """Wall clock minus engine clock, in milliseconds."""
-        return self._calendar.wall_offset_ms
-
-    @wall_offset_ms.setter
-    def wall_offset_ms(self, wall_offset_ms: int) -> None:
-        self._calendar.wall_offset_ms = wall_offset_ms
+        self._time = time
+        self._calendar = Calendar(time, next_cron_time)
 
     def next_time(self, spec: TaskSpec, schedule: ScheduleState) -> int:
         """Return the time of the cron task's next run, or 0 if there is no next run or this node cannot compute it."""
@@ -96,7 +90,7 @@ class CronScheduler:
                     ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, schedule.number, schedule.due_at_ms, spec.cron)
                 )
             return
-        minimum_ms = self._calendar.wall_ms(now_ms) if is_new else 0
+        minimum_ms = self._time.wall_ms(now_ms) if is_new else 0
         if spec.run_on_start and (schedule is None or not schedule.is_cron):
             latest_ms = self._calendar.latest_before(spec, minimum_ms)
             minimum_ms = minimum_ms if latest_ms is None else latest_ms - 1
@@ -109,7 +103,7 @@ class CronScheduler:
 
         The result is at least `minimum_ms`, unless the wall clock was set back by more than `CLOCK_ROLLBACK_MAX_MS`.
         """
-        wall_now_ms, schedule = self._calendar.wall_ms(now_ms), self._schedules().get(spec.name)
+        wall_now_ms, schedule = self._time.wall_ms(now_ms), self._schedules().get(spec.name)
         known = self._last_occurrences.get(spec.name, 0) if schedule is None else schedule.number
         if not scheduled_at_ms(known):  # there was no occurrence, or the task had a fixed period before
             return minimum_ms or wall_now_ms
@@ -126,7 +120,7 @@ class CronScheduler:
         ):
             is_new = schedule is None or (schedule.is_new and schedule.number == done_until_ms)
             entry = ScheduleSet(spec.name, CRON_FREQUENCY_MS, False, done_until_ms, due_at_ms, spec.cron, is_new)
-            entry.switched_at_ms = self._calendar.wall_ms(now_ms) if schedule is not None and schedule.stopped else 0
+            entry.switched_at_ms = self._time.wall_ms(now_ms) if schedule is not None and schedule.stopped else 0
             self._append(entry)
 
     def _emit_scheduled(self, spec: TaskSpec, now_ms: int) -> None:
@@ -144,7 +138,7 @@ class CronScheduler:
         The next run is at the first matching time that is more than `delay_ms` from now.
         """
         schedule = self._schedules().get(spec.name)
-        done_until_ms = self._done_until_ms(spec, self._calendar.wall_ms(now_ms) + delay_ms, now_ms)
+        done_until_ms = self._done_until_ms(spec, self._time.wall_ms(now_ms) + delay_ms, now_ms)
         self.schedule_after(
             spec, done_until_ms if schedule is None or schedule.running == NO_JOB else schedule.number, now_ms
         )
@@ -161,7 +155,7 @@ class CronScheduler:
             self.schedule_after(spec, schedule.number, now_ms)
             return
         job = occurrence_id(spec.name, latest)
-        late_ms = calendar.wall_ms(now_ms) - calendar.due_wall_ms(spec, latest)
+        late_ms = self._time.wall_ms(now_ms) - calendar.due_wall_ms(spec, latest)
         if spec.max_late_ms and late_ms > spec.max_late_ms:
             self._skip(spec, schedule, latest, f"the run is {late_ms} ms late and max_late is {spec.max_late_ms} ms")
             self.schedule_after(spec, latest, now_ms)

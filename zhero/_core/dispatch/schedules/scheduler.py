@@ -70,7 +70,7 @@ class Scheduler:
         codec: Codec,
     ) -> None:
         self._paused = members.pauses.tasks
-        self._wall_ms = members.pauses.wall_clock_ms
+        self._wall_ms = members.time.wall_ms
         self._shards = shards
         self._specs = members.specs
         self._renames = members.renames
@@ -85,6 +85,7 @@ class Scheduler:
             effects,
             last_occurrences,
             self.skipped,
+            members.time,
             codec.calendar,
         )
         self.dynamic = DynamicScheduler(self._specs, self._paused, effects, codec, self._wall_ms, members.overrides)
@@ -283,12 +284,8 @@ class Scheduler:
         if spec.cron:
             self._cron.handle_occurrence_finished(spec, finished_job.number, status, now_ms)
 
-    def handle_clock_change(self, wall_offset_ms: int, now_ms: int) -> None:
-        """Recompute the cron schedules after the system's wall clock has changed.
-
-        `wall_offset_ms` is the new wall clock time minus the engine clock time.
-        """
-        self._cron.wall_offset_ms = wall_offset_ms
+    def handle_clock_change(self, now_ms: int) -> None:
+        """Recompute the cron schedules after the system's wall clock has changed."""
         if self._shards.delayed is not None:
             self._shards.delayed.shard.dynamic_schedules.recheck_all()
         for schedule in list(self._schedules.values()):

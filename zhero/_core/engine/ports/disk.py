@@ -36,7 +36,7 @@ class DiskPort:
         self._parts.journal.scrubs.is_due |= contents.metadata.is_scrub_due
         self._parts.recovery.restore(contents, shards)
         self._parts.members.pauses.merge(contents.metadata.pauses, now_ms)
-        wall_ms = self._parts.members.pauses.wall_clock_ms(now_ms)
+        wall_ms = self._parts.members.time.wall_ms(now_ms)
         self._parts.members.overrides.merge(contents.overrides, wall_ms)
         if not contents.is_damaged:  # A damaged journal was replaced with an empty one.
             self._parts.members.overrides.take_unwritten()

@@ -43,8 +43,9 @@ class ProcessPort:
         return self._rounds.cluster_input(now_ms, self._handle_clock_change, offset_ms, now_ms)
 
     def _handle_clock_change(self, offset_ms: int, now_ms: int) -> None:
-        self._parts.members.pauses.handle_clock_change(offset_ms, now_ms)
-        self._parts.scheduler.handle_clock_change(offset_ms, now_ms)
+        self._parts.members.time.wall_offset_ms = offset_ms
+        self._parts.members.pauses.handle_clock_change(now_ms)
+        self._parts.scheduler.handle_clock_change(now_ms)
         self._parts.task_tables.tick(now_ms)
 
     @property
