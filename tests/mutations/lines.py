@@ -454,7 +454,7 @@ LINES: dict[str, LineMutation] = {
     ),
     "a lost assignment is never checked": LineMutation(
         "P6",
-        "_core.dispatch.primary.dispatcher",
+        "_core.dispatch.primary.assignment_checks",
         "if previous.get((log.id, record.job)) == record.attempt:",
         "if False:",
     ),

@@ -17,6 +17,7 @@ from zhero._core.calls.admission import Admission
 from zhero._core.calls.job_calls import JobCalls
 from zhero._core.dispatch.primary.dispatcher import Dispatcher
 from zhero._core.dispatch.primary.fanout import FanOut
+from zhero._core.dispatch.primary.workers import Workers
 from zhero._core.dispatch.schedules.scheduler import Scheduler
 from zhero._core.dispatch.waiters import Waiters
 from zhero._core.dispatch.worker.acceptance import Acceptance
@@ -131,8 +132,8 @@ def accept_without_keeping(put: Any, admission: Admission, shard_id: Any, call: 
     return Accepted([job for job, _ in call.jobs]), 0
 
 
-def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any, pool: Any) -> int:
-    return int(original(dispatcher, member, pool)) + 1
+def assign_one_too_many(original: Any, workers: Workers, member: Any, pool: Any) -> int:
+    return int(original(workers, member, pool)) + 1
 
 
 def lose_a_failed_job(original: Any, shard: Shard, entry: Any) -> None:
@@ -215,7 +216,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "a stopped task keeps running": wrap(Scheduler, "stop", stop_nothing),
     "the newest job starts first": wrap(ReadyQueue, "push", last_in_first_out),
     "lower priorities starve": wrap(ReadyQueue, "_priority_order", starve_lower_priorities),
-    "assignments exceed the capacity": wrap(Dispatcher, "_free_capacity", assign_one_too_many),
+    "assignments exceed the capacity": wrap(Workers, "_free_capacity", assign_one_too_many),
     "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda original, *args: None),
     "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
     "delayed jobs never become due": wrap(JobQueue, "take_due", lambda original, queue, now_ms, max_count: []),

@@ -13,7 +13,7 @@ SMALL_BOUNDS: dict[str, tuple[int, ...]] = {
     "dispatch.shard_moves.MOVES_MAX_COUNT": (16, 32),
     "dispatch.worker.primary_changes.ASSIGNMENTS_PER_MESSAGE": (1,),
     "dispatch.worker.fences.FENCED_MAX_COUNT": (16,),
-    "dispatch.primary.dispatcher.ASSIGN_MAX_COUNT": (2,),
+    "dispatch.primary.workers.ASSIGN_MAX_COUNT": (2,),
     "dispatch.schedules.scheduler.DUE_MAX_COUNT": (8,),
     "replication.backup.REPLICAS_MAX_COUNT": (4,),
     "shard.copy_on_write.CHUNKS_MAX_COUNT": (1, 4),

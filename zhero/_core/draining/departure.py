@@ -7,7 +7,7 @@ from zhero._model.schema.values import FinalReport
 
 from ..calls.calls import Calls
 from ..calls.transfers import Transfers
-from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.primary.assignments import AssignmentSender
 from ..dispatch.primary.finished import FinishedJobs
 from ..dispatch.worker.local_worker import LocalWorker
 from ..effects.buffer import EffectBuffer
@@ -37,7 +37,7 @@ class Departure:
         replicas: Replicas,
         replication: Replicator,
         worker: LocalWorker,
-        dispatcher: Dispatcher,
+        sender: AssignmentSender,
         finished: FinishedJobs,
         placement: Placement,
         journal: JournalWriter,
@@ -54,7 +54,7 @@ class Departure:
         self._replicas = replicas
         self._replication = replication
         self._worker = worker
-        self._dispatcher = dispatcher
+        self._sender = sender
         self._finished = finished
         self._placement = placement
         self._journal = journal
@@ -97,7 +97,7 @@ class Departure:
     def _release(self, log: ShardLog, now_ms: int) -> None:
         """Leave a shard to this node's journal and to its backups."""
         if self._journal.is_enabled and log.role is Role.SERVING:
-            self._dispatcher.return_unsent(log, now_ms)
+            self._sender.return_unsent(log, now_ms)
             self._requeue_own_runs(log, now_ms)
         # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last entries.
         if log.shard.is_blank and not self._journal.failure:

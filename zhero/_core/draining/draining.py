@@ -11,7 +11,7 @@ from zhero._model.schema.requests import Leave, LeaveResult
 from zhero._model.schema.timestamps import earliest
 
 from ..calls.calls import Calls
-from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.primary.assignment_checks import AssignmentChecks
 from ..dispatch.worker.assignments import Assignments
 from ..dispatch.worker.capacity import Capacity
 from ..dispatch.worker.runs import Runs
@@ -48,7 +48,7 @@ class Draining:
         assignments: Assignments,
         capacity: Capacity,
         runs: Runs,
-        dispatcher: Dispatcher,
+        assignment_checks: AssignmentChecks,
         placement: Placement,
         handoffs: Handoffs,
         journal: JournalWriter,
@@ -69,7 +69,7 @@ class Draining:
         self._assignments = assignments
         self._capacity = capacity
         self._runs = runs
-        self._dispatcher = dispatcher
+        self._assignment_checks = assignment_checks
         self._placement = placement
         self._handoffs = handoffs
         self._journal = journal
@@ -213,7 +213,7 @@ class Draining:
         if successor is not None:
             self._successors.hand_off(successor, now_ms)
         else:  # Other draining members may need a job from this node.
-            self._dispatcher.check_often(now_ms)
+            self._assignment_checks.check_often(now_ms)
 
     def _why_wait(self, successor: Member | None, now_ms: int) -> Stay | None:
         """Return why this node stays, before its deadline."""

@@ -41,7 +41,7 @@ class ClusterChanges:
         self.parts.worker.primary_changes.reset_after_rejoin(old_incarnation)
         self.parts.calls.reset_after_rejoin(now_ms)
         for member in self.parts.members.others:
-            self.parts.dispatcher.forget_member(member.incarnation)
+            self.parts.workers.forget_member(member.incarnation)
             self.parts.membership.send_task_table(member.incarnation)
         self.parts.placement.handle_rejoined(now_ms)
         self.parts.effects.emit(Rejoined(self.parts.members.local.incarnation))

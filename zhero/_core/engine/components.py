@@ -47,6 +47,8 @@ from ..calls.tasks import TaskTables
 from ..calls.transfers import Transfers
 from ..calls.wait_reasons import WaitExplainer
 from ..calls.witness import Witness
+from ..dispatch.primary.assignment_checks import AssignmentChecks
+from ..dispatch.primary.assignments import AssignmentSender
 from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
 from ..dispatch.primary.eviction import Eviction
@@ -54,9 +56,11 @@ from ..dispatch.primary.expiry import Expiry
 from ..dispatch.primary.fanout import FanOut
 from ..dispatch.primary.finished import FinishedJobs
 from ..dispatch.primary.limit_pauses import LimitPauses
+from ..dispatch.primary.reruns import Reruns
 from ..dispatch.primary.results import ReportRouter
 from ..dispatch.primary.stray_runs import StrayRuns
 from ..dispatch.primary.unique import UniqueUpkeep
+from ..dispatch.primary.workers import Workers
 from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.shard_moves import ShardMoves
 from ..dispatch.waiters import Waiters
@@ -193,8 +197,13 @@ class Components:
         self.worker = LocalWorker(members, self.readiness, shards, self.replicas, self.moves, effects)
         self.unique = UniqueUpkeep(codec)
         self.scheduler = Scheduler(members, shards, effects, self.worker.assignments.last_occurrences, codec)
+        workers = self.workers = Workers(members, shards, self.worker, effects)
+        flush = self.replication.flush
+        self.sender = AssignmentSender(members, self.readiness, self.worker, workers, effects, flush)
+        self.assignment_checks = AssignmentChecks(members, shards, self.worker, self.sender, effects)
+        self.reruns = Reruns(members, shards, self.moves, effects.pending_work, workers.free_pool)
         self.dispatcher = Dispatcher(
-            members, shards, self.readiness, self.worker, self.moves, effects, self.replication.flush, codec.read_param
+            members, shards, self.readiness, workers, self.sender, self.reruns, effects, flush, codec.read_param
         )
         self.fanout = FanOut(members, shards)
         self.waiters = Waiters(members, shards, self.limits, effects)
@@ -204,7 +213,7 @@ class Components:
             members, shards, self.waiters, self.fanout, self.scheduler, effects, self.limits.backups
         )
         self.results = ReportRouter(
-            members, shards, self.worker, self.dispositions, self.dispatcher, self.waiters, effects
+            members, shards, self.worker, self.dispositions, workers, self.assignment_checks, self.waiters, effects
         )
         self.stray_runs = StrayRuns(members, shards, self.worker.assignments, effects)
         self.eviction = Eviction(shards, self.limits, effects)
@@ -224,7 +233,9 @@ class Components:
             self.worker.fences,
             self.worker.primary_changes,
             self.moves,
-            self.dispatcher,
+            self.workers,
+            self.sender,
+            self.reruns,
             self.dispositions,
             self.codec.external_ids,
             self.limits,
@@ -307,7 +318,7 @@ class Components:
             self.replicas,
             self.replication,
             self.scheduler,
-            self.dispatcher.wait_times,
+            self.sender.wait_times,
             self.waiters,
             self.limit_pauses,
             self.overrides,
@@ -598,7 +609,7 @@ class Components:
             self.replicas,
             self.replication,
             self.worker,
-            self.dispatcher,
+            self.sender,
             self.finished,
             self.placement,
             self.journal,
@@ -615,7 +626,7 @@ class Components:
             self.worker.assignments,
             self.worker.capacity,
             self.worker.runs,
-            self.dispatcher,
+            self.assignment_checks,
             self.placement,
             self.placement.handoffs,
             self.journal,

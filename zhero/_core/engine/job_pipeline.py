@@ -106,7 +106,7 @@ class JobPipeline:
             if has_work and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
                 self._pending_work.dispatch = True
         if self._pending_work.dispatch and self._parts.readiness.why_not_assign:
-            self._parts.dispatcher.decline_offers()
+            self._parts.sender.decline_offers()
         elif self._pending_work.dispatch:
             self._parts.fanout.process_pending(now_ms)
             self._parts.dispatcher.process_pending(now_ms)

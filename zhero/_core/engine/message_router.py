@@ -101,7 +101,7 @@ class MessageRouter:
             CheckAssignments: lambda sender, message, now_ms: worker.primary_changes.handle_check(sender, message),
             CannotStop: parts.results.handle_cannot_stop,
             AssignmentsMissing: parts.results.handle_missing,
-            JobsRejected: parts.dispatcher.handle_jobs_rejected,
+            JobsRejected: parts.assignment_checks.handle_jobs_rejected,
             Relayed: self._handle_relayed,
             TransferJobs: parts.transfers.handle_jobs,
             JobsTransferred: parts.transfers.handle_transferred,
@@ -135,7 +135,7 @@ class MessageRouter:
             WorkAvailable: lambda sender, message, now_ms: worker.capacity.flow_of(message.pool).handle_work_available(
                 sender
             ),
-            WindowUpdate: lambda sender, message, now_ms: parts.dispatcher.handle_window_update(sender, message),
+            WindowUpdate: lambda sender, message, now_ms: parts.workers.handle_window_update(sender, message),
             RunsStarted: parts.results.handle_started,
             RunsFinished: parts.results.handle_reports,
             ReturnJobs: parts.results.handle_returned,

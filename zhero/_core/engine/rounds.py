@@ -137,7 +137,7 @@ class Rounds:
         parts.placement.process_pending(now_ms)
         if parts.awaited_journals.process_pending(now_ms):
             parts.calls.resume_deferred(now_ms)
-        for log, refused in parts.dispatcher.take_rejected():
+        for log, refused in parts.assignment_checks.take_rejected():
             parts.dispositions.handle_returned(log, parts.members.local.incarnation, refused, now_ms)
         parts.results.retry_early_reports(now_ms)
         parts.ownership.announce_if_new(now_ms)
@@ -249,6 +249,7 @@ class Rounds:
             parts.overrides.deadline_ms(),
             parts.eraser.deadline_ms(),
             parts.dispatcher.deadline_ms(),
+            parts.assignment_checks.deadline_ms(),
             parts.stray_runs.deadline_ms(),
             None if parts.readiness.why_not_assign else parts.expiry.deadline_ms(),
             parts.replication.deadline_ms(),
@@ -278,7 +279,7 @@ class Rounds:
         parts.membership.check()
         parts.replication.check()
         parts.worker.check()
-        parts.dispatcher.check()
+        parts.sender.check()
         if parts.ownership.is_local:
             parts.scheduler.check()
         parts.waiters.check()

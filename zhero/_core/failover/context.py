@@ -12,8 +12,10 @@ from zhero._model.schema.members import MemberState, ShardId
 from zhero._model.schema.messages import Message, QueryAssignments
 from zhero._system.lazy_dataclass import dataclass
 
-from ..dispatch.primary.dispatcher import Dispatcher
+from ..dispatch.primary.assignments import AssignmentSender
 from ..dispatch.primary.dispositions import Dispositions
+from ..dispatch.primary.reruns import Reruns
+from ..dispatch.primary.workers import Workers
 from ..dispatch.shard_moves import ShardMoves
 from ..dispatch.worker.assignments import Assignments
 from ..dispatch.worker.fences import Fences
@@ -47,7 +49,9 @@ class FailoverContext:
     fences: Fences
     primary_changes: PrimaryChanges
     moves: ShardMoves
-    dispatcher: Dispatcher
+    workers: Workers
+    sender: AssignmentSender
+    reruns: Reruns
     dispositions: Dispositions
     id_reader: IdReader | None
     limits: Limits

@@ -59,7 +59,7 @@ class Handoffs:
         If the handoff fails, the role becomes VERIFYING, and `rejoin.py` decides what happens next.
         """
         self._imports.finish(now_ms)
-        self._context.dispatcher.return_unsent(log, now_ms)
+        self._context.sender.return_unsent(log, now_ms)
         log.is_gated |= log.role is not Role.SERVING
         log.become(Role.HANDING_OFF)
         self._offer(log, successor, now_ms)

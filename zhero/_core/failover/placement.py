@@ -147,7 +147,7 @@ class Placement:
         self.gate.handle_change()
         self.gate.absent |= {incarnation.node} & self.stall.former_peers
         context.primary_changes.forget_primary(incarnation, self._members.current_incarnation(incarnation))
-        context.dispatcher.forget_member(incarnation)
+        context.workers.forget_member(incarnation)
         for log in self._shards:
             if log.role is Role.SERVING:
                 release_worker(context, log, incarnation, now_ms)

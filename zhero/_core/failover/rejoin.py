@@ -91,7 +91,7 @@ class Rejoin:
     def _step_down(self, log: ShardLog, now_ms: int) -> None:
         if log.role is Role.SERVING:
             self._imports.finish(now_ms)
-            self._context.dispatcher.return_unsent(log, now_ms)
+            self._context.sender.return_unsent(log, now_ms)
         log.become(Role.VERIFYING)
         self._queries.cancel(log.id)
 

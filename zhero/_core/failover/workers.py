@@ -151,15 +151,15 @@ def release_worker(
         if worker in log.shard.jobs.assigned_counts or worker in _pinned_members(log.shard):
             log.append(WorkerRejoined(worker, current))
         return
-    final_state, dispatcher = context.members.final_state(worker), context.dispatcher
-    dispatcher.return_unsent(log, now_ms, worker)
+    final_state = context.members.final_state(worker)
+    context.sender.return_unsent(log, now_ms, worker)
     if (final := context.departures.report_of(worker)) is not None:
         final_state = MemberState.LEFT
         apply_final_report(context, log, final, now_ms)
     if log.is_gated and log.role is Role.SERVING:
         return  # Another copy may show that the jobs have finished. The gate calls again when it opens.
     if final_state is MemberState.DEAD and any(item.worker == worker for item in log.shard.jobs.assigned_suspects()):
-        dispatcher.reruns.handle_suspect_crashed(now_ms)
+        context.reruns.handle_suspect_crashed(now_ms)
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
         context.effects.emit(event)

@@ -30,8 +30,9 @@ from ...shard.result_store import free_mark
 from ...shard.shard import Shard
 from ..waiters import Waiters
 from ..worker.local_worker import LocalWorker
-from .dispatcher import Dispatcher
+from .assignment_checks import AssignmentChecks
 from .dispositions import Dispositions
+from .workers import Workers
 
 EARLY_REPORT_MS = 5_000
 """How long after a member has joined this node keeps the results of assignments that are not in its shards.
@@ -49,7 +50,8 @@ class ReportRouter:
         shards: LocalShards,
         worker: LocalWorker,
         dispositions: Dispositions,
-        dispatcher: Dispatcher,
+        workers: Workers,
+        checks: AssignmentChecks,
         waiters: Waiters,
         effects: EffectBuffer,
     ) -> None:
@@ -57,7 +59,8 @@ class ReportRouter:
         self._shards = shards
         self._worker = worker
         self._dispositions = dispositions
-        self._dispatcher = dispatcher
+        self._workers = workers
+        self._checks = checks
         self._waiters = waiters
         self._effects = effects
         self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
@@ -95,7 +98,7 @@ class ReportRouter:
     def check_assignments(self, now_ms: int) -> None:
         """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
         local = self._member_list.local.incarnation
-        for log, missing in self._dispatcher.tick(now_ms):
+        for log, missing in self._checks.tick(now_ms):
             lost = [job for job in missing if not self._worker.primary_changes.reclaim(job, log.id)]
             self._dispositions.handle_returned(log, local, self._worker.rejected.among(lost), now_ms)
             self._dispositions.handle_missing(log, local, lost, now_ms)
@@ -139,7 +142,7 @@ class ReportRouter:
         return (record is None or record.worker != worker) and _is_known(shard, job)
 
     def handle_reports(self, sender: Incarnation, message: RunsFinished, now_ms: int) -> None:
-        self._dispatcher.update_window(sender, message.pool, message.window, now_ms)
+        self._workers.update_window(sender, message.pool, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
             return
@@ -194,17 +197,17 @@ class ReportRouter:
         return self._early_until_ms
 
     def handle_returned(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:
-        self._dispatcher.update_window(sender, message.pool, message.window, now_ms)
+        self._workers.update_window(sender, message.pool, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
             return
-        jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
+        jobs = self._checks.take_current(log, message.jobs, message.check_index)
         if log.role is not Role.SERVING:
             for job in jobs:
                 _buffer_report(log, sender, job, None)
         else:
             self._dispositions.handle_returned(log, sender, jobs, now_ms)
-            self._dispatcher.handle_pool_full(sender, message.pool)
+            self._workers.handle_pool_full(sender, message.pool)
 
     def handle_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)
@@ -215,7 +218,7 @@ class ReportRouter:
     def handle_missing(self, sender: Incarnation, message: AssignmentsMissing, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)
         if log is not None:
-            jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
+            jobs = self._checks.take_current(log, message.jobs, message.check_index)
             self._dispositions.handle_missing(log, sender, jobs, now_ms)
             for job in message.jobs:
                 log.shard.queue.stray_runs.pop((job, sender.node), None)

@@ -26,7 +26,7 @@ class HistoryPort:
         self.counters = parts.inspection.counters
         self.fate_of = partial(fate_of, parts.members)
         self.task_specs = parts.members.job_specs
-        self.wait_times: Mapping[str, Sequence[int]] = parts.dispatcher.wait_times.by_task
+        self.wait_times: Mapping[str, Sequence[int]] = parts.sender.wait_times.by_task
 
     def set_hooks(self, hooks: HistoryHooks) -> None:
         """Connect the engine to the node's job history."""

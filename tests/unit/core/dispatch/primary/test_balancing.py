@@ -34,4 +34,4 @@ def test_finished_jobs_are_forgotten_on_a_worker_that_is_never_busy(peers):
     a = cluster.peers["a"]
     for _ in range(100):
         assert a.outcomes(a.put("t")) == {"succeeded": 1}
-    assert remembered(a.engine._parts.dispatcher._pool_usage) < 10
+    assert remembered(a.engine._parts.workers.pool_usage) < 10
