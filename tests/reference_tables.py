@@ -30,7 +30,7 @@ from zhero._dashboard.actions import ACTIONS
 from zhero._dashboard.metrics import render_metrics
 from zhero._dashboard.screens import SCREENS
 from zhero._dashboard.site import Dashboard
-from zhero._runtime.settings.resolve import SETTINGS
+from zhero._runtime.settings.settings import SETTINGS
 from zhero._system.integrations import LOWEST_VERSIONS
 from zhero.testing import TestNode
 

@@ -36,7 +36,7 @@ async def parent() -> int:
 def _room_for_three_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero._model.schema.limits.CUSTOM_ID_BYTES", 1 << 50)
     monkeypatch.setattr(
-        "zhero._runtime.settings.resolve.Limits", partial(Limits, ids_max_count=3, results_max_count=20)
+        "zhero._runtime.settings.settings.Limits", partial(Limits, ids_max_count=3, results_max_count=20)
     )
 
 

@@ -103,7 +103,7 @@ async def test_many_failed_jobs_survive_a_handoff_and_an_import(tmp_path: Path) 
 
 @pytest.mark.parametrize("scope", ["any", "all"])
 async def test_each_schedule_keeps_its_latest_failed_runs(monkeypatch: pytest.MonkeyPatch, scope: str) -> None:
-    monkeypatch.setattr("zhero._runtime.settings.resolve.Limits", partial(Limits, failed_runs_max_count=2))
+    monkeypatch.setattr("zhero._runtime.settings.settings.Limits", partial(Limits, failed_runs_max_count=2))
     started: dict[str, int] = {"periodic": 0, "ann": 0, "bob": 0, "extra": 0}
 
     def fail(source: str) -> None:

@@ -4,7 +4,8 @@ import argparse
 from collections import Counter
 from dataclasses import asdict
 
-from zhero._runtime.settings.resolve import Settings, resolve
+from zhero._runtime.settings.resolve import resolve
+from zhero._runtime.settings.settings import Settings
 from zhero._system.diagnostics.logger import printable
 from zhero._system.errors import ConfigError
 

@@ -28,8 +28,8 @@ from zhero._runtime.discovery.directory import ANY_HOST, PORT_MAX, connectable_e
 from zhero._runtime.discovery.files import can_create_files_in
 from zhero._runtime.discovery.mounts import network_warning
 from zhero._runtime.settings.fields import AUTO
-from zhero._runtime.settings.resolve import Settings
 from zhero._runtime.settings.resolve import resolve as resolve_settings
+from zhero._runtime.settings.settings import Settings
 from zhero._system.errors import RuntimeDirInvalid, ZheroError
 from zhero._system.os import processes
 from zhero._system.os.descriptors import descriptor_limit

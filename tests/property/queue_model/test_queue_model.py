@@ -69,7 +69,7 @@ def cheap_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "_member_names", no_names)
     monkeypatch.setattr(HistoryService, "sample", lambda _: None)  # the counts for the timeline
     monkeypatch.setattr(reserve, "RESERVE_BYTES", 4096)
-    monkeypatch.setattr(resolve, "_read_project", cache(resolve._read_project))
+    monkeypatch.setattr(resolve, "read_project", cache(resolve.read_project))
 
 
 @pytest.mark.slow

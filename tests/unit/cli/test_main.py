@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from zhero._cli.main import main
-from zhero._runtime.settings.resolve import SETTINGS
+from zhero._runtime.settings.settings import SETTINGS
 
 Capture = pytest.CaptureFixture[str]
 

@@ -19,7 +19,7 @@ from zhero._runtime.client.channel import NotSent
 from zhero._runtime.discovery.cluster import is_gone
 from zhero._runtime.executor.context import refuse_in_dry_run
 from zhero._runtime.settings.process_kind import fixture_hint
-from zhero._runtime.settings.resolve import Settings
+from zhero._runtime.settings.settings import Settings
 from zhero._runtime.storage.inbox.files import InboxEntry
 from zhero._system.concurrency.greenlets import has_gevent_threads, real_lock
 from zhero._system.errors import NotReached, TaskNotFound

@@ -17,7 +17,7 @@ from zhero._model.schema.requests import Accepted, Answer, Call, Enqueue
 from zhero._runtime.client.candidates import Candidate, candidate_for, local_candidates, process_of
 from zhero._runtime.client.channel import SEARCH_PAUSE_S, ClientChannel, NotSent
 from zhero._runtime.network.connection import HELLO, ClientConnection
-from zhero._runtime.settings.resolve import Settings
+from zhero._runtime.settings.settings import Settings
 from zhero._system.concurrency import greenlets
 from zhero._system.concurrency.futures import SignalSafeFuture, run_for
 from zhero._system.errors import NotReached, ZheroError

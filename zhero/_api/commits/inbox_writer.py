@@ -10,7 +10,7 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import Enqueue, Refusal, Refused
 from zhero._model.schema.stored_as_jobs import stores_records
 from zhero._model.schema.values import TaskSpec
-from zhero._runtime.settings.resolve import Settings
+from zhero._runtime.settings.settings import Settings
 from zhero._runtime.storage.inbox.files import Inbox, InboxEntry
 from zhero._runtime.storage.moves import settle_data_dir
 from zhero._system.errors import DataDirInvalid

@@ -65,6 +65,7 @@ from zhero._runtime.network.network import NetworkConfig
 from zhero._runtime.settings import resolve as settings
 from zhero._runtime.settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
 from zhero._runtime.settings.queues import slot_pools
+from zhero._runtime.settings.settings import DEVELOPMENT_ORIGIN, DRAIN_S, SETTINGS
 from zhero._runtime.storage.journal.location import JournalLocation
 from zhero._system.concurrency.blocking import running_loop
 from zhero._system.concurrency.greenlets import refuse_greenlets
@@ -574,14 +575,14 @@ class Node(Hub):
                 return parse_drain_timeout(timeout)
             except ConfigError as error:
                 raise ConfigError(f"{error}; the node keeps running") from None
-        is_shortened = self.settings.origins["drain_timeout"] == settings.DEVELOPMENT_ORIGIN
+        is_shortened = self.settings.origins["drain_timeout"] == DEVELOPMENT_ORIGIN
         # An at-most-once job would be lost, because it cannot continue after the restart.
         if is_shortened and self._driver is not None and (task := self._driver.running_at_most_once_task()):
             LOG.log_task_message(
-                logging.INFO, f"· waiting up to {settings.DRAIN_S:g} s for an at-most-once job to finish task={task}"
+                logging.INFO, f"· waiting up to {DRAIN_S:g} s for an at-most-once job to finish task={task}"
             )
             self._driver.after_at_most_once_jobs(lambda: self._lifecycle.stop_within(self.settings.drain_timeout))
-            return settings.DRAIN_S
+            return DRAIN_S
         return self.settings.drain_timeout
 
     def _has_drain_limit(self) -> bool:
@@ -837,7 +838,7 @@ def parse_drain_timeout(timeout: object) -> float:
     seconds = parse_duration(timeout)
     if seconds is None or math.isnan(seconds):
         raise ConfigError(f"drain_timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
-    max_s: float = settings.SETTINGS["drain_timeout"].kind.schema["maximum"]
+    max_s: float = SETTINGS["drain_timeout"].kind.schema["maximum"]
     return min(max(0.0, seconds), max_s)
 
 

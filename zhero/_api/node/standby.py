@@ -20,7 +20,7 @@ from zhero._runtime.discovery.places import Places
 from zhero._runtime.driver.driver import Driver
 from zhero._runtime.driver.node_channel import NodeChannel
 from zhero._runtime.settings.process_kind import is_gunicorn
-from zhero._runtime.settings.resolve import GUNICORN_CALL_WAIT_MS, Settings
+from zhero._runtime.settings.settings import GUNICORN_CALL_WAIT_MS, Settings
 from zhero._runtime.storage.journal.data_dir import is_disk_fault
 from zhero._system.concurrency.blocking import in_thread, running_loop
 from zhero._system.diagnostics.logger import LOG

@@ -11,7 +11,7 @@ from zhero._model.schema.waits import Blocker
 from zhero._runtime.driver.adoption import JournalAdopter, is_recovery_assured
 from zhero._runtime.driver.driver import Driver
 from zhero._runtime.driver.driver_setup import DriverSetup
-from zhero._runtime.settings.resolve import Settings
+from zhero._runtime.settings.settings import Settings
 from zhero._runtime.storage.inbox.files import Inbox
 from zhero._runtime.storage.inbox.reader import InboxReader
 from zhero._runtime.storage.journal.configured_root import has_all_peers, prepare_root, record_cluster, record_peer

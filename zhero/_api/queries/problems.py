@@ -11,7 +11,8 @@ from zhero._model.views.models import ClusterView
 from zhero._model.views.problems import Problem, StrandedJobs, find_problems
 from zhero._runtime.discovery.mounts import LOCAL_DISK_HINT, network_warning
 from zhero._runtime.settings.fields import AUTO
-from zhero._runtime.settings.resolve import Settings, resolve
+from zhero._runtime.settings.resolve import resolve
+from zhero._runtime.settings.settings import Settings
 from zhero._runtime.storage.inbox.files import COPIED_FOLDER, Inbox
 from zhero._runtime.storage.journal.data_dir import (
     LOCATION_FILE,

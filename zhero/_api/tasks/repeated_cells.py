@@ -10,7 +10,7 @@ import weakref
 from typing import Protocol
 
 from zhero._model.views.models import MemberView
-from zhero._runtime.settings.resolve import Settings
+from zhero._runtime.settings.settings import Settings
 from zhero._system.concurrency.notebooks import CellLine, current_cell_line
 from zhero._system.diagnostics.logger import LOG
 

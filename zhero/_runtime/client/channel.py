@@ -82,7 +82,7 @@ from ..discovery.identity import new_id
 from ..driver.mailbox import Mailbox, ThreadCall
 from ..executor.main_module import refuse_while_imported
 from ..network.connection import HELLO, ClientConnection
-from ..settings.resolve import Settings
+from ..settings.settings import Settings
 from .search import GreetedNode, NodeFinder
 
 NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, WakeJob, RescheduleJob, StopTask, StartTask)

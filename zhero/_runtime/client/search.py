@@ -20,7 +20,7 @@ from ..discovery.addresses import is_refused
 from ..discovery.cluster import Cluster
 from ..discovery.secrets import PLAIN
 from ..network.connection import HELLO, ClientConnection
-from ..settings.resolve import Settings
+from ..settings.settings import Settings
 from .candidates import Candidate, list_candidates
 
 PORT_PROBE_DELAY_S = 0.1

@@ -18,7 +18,7 @@ from zhero._system.os.signals import TERMINATION, treat_ctrl_break_as_ctrl_c
 from ..discovery.mounts import is_in_container_layer
 from ..discovery.platforms import isolating_platform
 from ..settings.process_kind import is_development_server, is_flask_server, is_server_worker, is_test, is_web_server
-from ..settings.resolve import Settings
+from ..settings.settings import Settings
 from ..settings.uwsgi import uwsgi_stop_warning
 
 

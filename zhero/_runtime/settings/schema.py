@@ -5,7 +5,7 @@ The schema is generated from the declarations in `Settings`.
 
 from typing import Any
 
-from .resolve import SETTINGS
+from .settings import SETTINGS
 
 
 def schema() -> dict[str, Any]:

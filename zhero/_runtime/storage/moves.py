@@ -24,7 +24,7 @@ from ..discovery.files import make_private_directory, write_atomically
 from ..discovery.project import cluster_name, title_of_default_name
 from ..settings.fields import JOURNAL_ROOT
 from ..settings.process_kind import is_test
-from ..settings.resolve import Settings
+from ..settings.settings import Settings
 from .inbox.files import COPIED_FOLDER, Inbox
 from .journal.data_dir import has_original_slot, is_copied_root, is_in_use
 
