@@ -14,7 +14,13 @@ import concurrent.futures
 from collections.abc import Callable, Hashable
 from operator import attrgetter
 
-from zhero._model.rules.merged_enqueues import MERGED_JOBS_MAX_COUNT, answers_by_job, merge_calls, shorten_delay
+from zhero._model.rules.merged_enqueues import (
+    MERGED_JOBS_MAX_COUNT,
+    answers_by_job,
+    depends_on_other_calls,
+    merge_calls,
+    shorten_delay,
+)
 from zhero._model.schema.payloads import carried_size, internal_headers
 from zhero._model.schema.requests import Answer, Enqueue
 
@@ -83,7 +89,7 @@ def _size_bytes(call: Enqueue) -> int:
 
 def has_owner_options(call: Enqueue) -> bool:
     """Return whether a call has options that only the owner of the delayed queue can apply."""
-    return call.keyed or call.delay_ms != 0 or call.unique is not None
+    return call.delay_ms != 0 or depends_on_other_calls(call)
 
 
 class EnqueueBatch:

@@ -12,8 +12,9 @@ The caller receives `Accepted` once the job is replicated. A call that is accept
 """
 
 from collections.abc import Callable
+from enum import Enum, auto
 
-from zhero._model.rules.merged_enqueues import check_merged, single_call, split_by_delay
+from zhero._model.rules.merged_enqueues import check_merged, depends_on_other_calls, single_call, split_by_delay
 from zhero._model.rules.releases import Feature
 from zhero._model.schema.effects import Caller
 from zhero._model.schema.entries import Put
@@ -44,6 +45,14 @@ RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
 RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 """The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
+
+
+class Destination(Enum):
+    """Where the jobs of a valid call go. With `OWNER_IN_ORDER`, they wait for this node's earlier jobs."""
+
+    OWN_SHARD = auto()
+    OWNER = auto()
+    OWNER_IN_ORDER = auto()
 
 
 class EnqueueCalls:
@@ -86,33 +95,48 @@ class EnqueueCalls:
         """
         if self._keep_old_messages(self._shards.own, caller, call, now_ms):
             return
-        refused = (call.merged and check_merged(call)) or self._admission.validate(call)
-        if refused is None and type(caller) is tuple:
-            refused = self._admission.check_client(call.jobs)
-        if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
-            self._admission.record_forwarded(call)
-            self._routing.route(caller, call, now_ms, to_owner=True)
-        elif refused is not None:
-            self._replies.send(caller, refused)
-        elif (needs_owner := self._needs_owner(call)) or call.delay_ms or self._has_limits(call):
-            size = _relayed_bytes(call) - self._chunked_bytes(call)
-            is_batch = len(call.jobs) > 1 or len(call.steps) > 1
-            if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
-                text = (
-                    f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call; "
-                    "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
-                )
-                self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
-            elif not needs_owner and self._bypasses_owner(caller, call):
+        match self._destination(caller, call):
+            case Destination.OWN_SHARD:
                 self._accept(self._shards.own, caller, call, now_ms)
-            else:
+            case Refused() as refused:
+                self._replies.send(caller, refused)
+            case Destination.OWNER:
+                self._routing.route(caller, call, now_ms, to_owner=True)
+            case Destination.OWNER_IN_ORDER:
                 self._order.announce(call, now_ms)
                 self._routing.route(caller, call, now_ms, to_owner=True)
-        elif call.jobs[0][0] in self._admission.forwarded or (self._admission.is_draining and self._can_relay(call)):
-            # A repeated call must reach the shard that has its jobs. A draining node would have to hand each job off.
-            self._routing.route(caller, call, now_ms, to_owner=True)
-        else:
-            self._accept(self._shards.own, caller, call, now_ms)
+
+    def _destination(self, caller: Caller, call: Enqueue) -> Destination | Refused:
+        """Decide where the jobs of a call go. A decision that a repeated call must follow is recorded."""
+        admission = self._admission
+        refused = (call.merged and check_merged(call)) or admission.validate(call)
+        if refused is None and type(caller) is tuple:
+            refused = admission.check_client(call.jobs)
+        if refused is not None:
+            if refused.reason is not Refusal.UNKNOWN_TASK or not self._may_not_know_all_tasks():
+                return refused
+            admission.record_forwarded(call)
+            return Destination.OWNER
+        if (needs_owner := self._needs_owner(call)) or call.delay_ms or self._has_limits(call):
+            if (refused := self._check_relayed_size(call)) is not None:
+                return refused
+            bypasses_owner = not needs_owner and self._bypasses_owner(caller, call)
+            return Destination.OWN_SHARD if bypasses_owner else Destination.OWNER_IN_ORDER
+        # A repeated call must reach the shard that has its jobs. A draining node would have to hand each job off.
+        if call.jobs[0][0] in admission.forwarded or (admission.is_draining and self._can_relay(call)):
+            return Destination.OWNER
+        return Destination.OWN_SHARD
+
+    def _check_relayed_size(self, call: Enqueue) -> Refused | None:
+        """Refuse a call with several jobs that would not fit into one frame to the owner."""
+        size, is_batch = _relayed_bytes(call) - self._chunked_bytes(call), len(call.jobs) > 1 or len(call.steps) > 1
+        if self._ownership.is_local or size <= RELAYED_MAX_BYTES or not is_batch:
+            return None
+        return Refused(
+            Refusal.TOO_LARGE,
+            f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call; "
+            "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call",
+        )
 
     def _keep_old_messages(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> bool:
         """Store the message jobs of zhero 0.5.0 for the courier, if no member runs them any more."""
@@ -129,10 +153,7 @@ class EnqueueCalls:
 
     def _needs_owner(self, call: Enqueue) -> bool:
         """Return whether the answer to a call, or the order of its jobs, depends on the calls of other nodes."""
-        # Only the owner recognizes a call that another node has submitted before.
-        if call.keyed or call.is_resent or call.unique is not None or call.steps or call.task == WORKFLOW_TASK:
-            return True
-        if self._starts_schedule(call):
+        if depends_on_other_calls(call) or call.task == WORKFLOW_TASK or self._starts_schedule(call):
             return True
         if not self._has_limits(call):
             return False
@@ -194,7 +215,7 @@ class EnqueueCalls:
         if refused is None or refused.reason is Refusal.NO_MAJORITY:
             return refused
         # The owner may have the capacity that this node lacks, and a duplicate of a unique job needs none.
-        needs_owner = call.delay_ms or call.unique or call.steps or self._has_limits(call)
+        needs_owner = call.delay_ms or depends_on_other_calls(call) or self._has_limits(call)
         return None if needs_owner or self._admission.is_draining else refused
 
     def _chunked_bytes(self, call: Enqueue) -> int:

@@ -16,6 +16,14 @@ MERGED_CARRIED_MAX_BYTES = 128 * 1024
 """The maximum total size of the carried headers in a merged call, so that its log entry fits into a frame."""
 
 
+def depends_on_other_calls(call: Enqueue) -> bool:
+    """Return whether a call's options need the owner, which alone sees the calls of all nodes.
+
+    Only the owner recognizes a custom id, a duplicate, or a call that another node has submitted before.
+    """
+    return bool(call.keyed or call.key or call.unique or call.steps or call.is_resent or call.is_in_doubt)
+
+
 def merge_calls(calls: Sequence[Enqueue], delays_ms: list[int]) -> Enqueue:
     """Merge calls for one job each. They must be equal except for the values of `JobOverrides`.
 
