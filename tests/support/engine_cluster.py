@@ -62,6 +62,7 @@ from zhero._model.schema.values import (
     TaskSpec,
     interrupted_report,
 )
+from zhero._runtime.intake_queue import IntakeQueue
 
 F = TypeVar("F")
 WRITE_DURATION_MS = 2
@@ -126,6 +127,7 @@ class Peer:
             pools=pools,
         )
         self.engine.intake.is_enabled = self.engine.witness.is_enabled = True
+        self.intake_queue = IntakeQueue(self.engine.intake)
         self.reads_intake = True  # If false, the jobs that are accepted locally stay in the intake.
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
@@ -181,9 +183,14 @@ class Peer:
         intake = self.engine.intake
         if self.reads_intake and intake.is_shared and intake.needs_review(call, self.clock_ms):
             self.do(self.engine.disk.handle_intake)
-        admitted = intake.prepare(call, self.clock_ms)
+        admitted = intake.admit(call, self.clock_ms)
         # A test of the witness passes the records on itself.
-        if self.disk is None or admitted is None or admitted.grant.witness is not None or not intake.add(admitted):
+        if (
+            self.disk is None
+            or admitted is None
+            or admitted.grant.witness is not None
+            or not self.intake_queue.add(admitted)
+        ):
             return False
         self.disk.append_to_intake(admitted.grant.shard_id, admitted.puts, admitted.serial)
         if self.reads_intake:

@@ -453,13 +453,13 @@ class SimNode:
         self, intake: SimIntake, caller: Caller, call: Enqueue, reply: Effect, repeat: Callable[[], None]
     ) -> bool:
         """Store a call in the intake if possible. `repeat` passes it to the engine, but not to the checkers."""
-        if (admitted := intake.accept(call, self.clock.now_ms(), self._read_intake)) is None:
+        if (queued := intake.accept(call, self.clock.now_ms(), self._read_intake)) is None:
             return False
-        if admitted.grant.witness is None:
+        if queued.unconfirmed is None:
             self._run_step(ACCEPTED_LOCALLY, call, lambda now_ms: [reply], [(caller, call)])
         else:
             self._run_step(SENT_TO_WITNESS, call, lambda now_ms: [], [(caller, call)])
-            self._witness_calls.confirm(admitted, lambda: self._reply_after_witness(call, reply), repeat)
+            self._witness_calls.confirm(queued, lambda: self._reply_after_witness(call, reply), repeat)
         return True
 
     def _reply_after_witness(self, call: Enqueue, reply: Effect) -> None:
@@ -614,7 +614,7 @@ class SimNode:
             self.has_exited, self.was_killed = True, killed
             self.exited_at_us = self._simulation.now_us
             self.loop.close()
-            if killed and any(call.grant.witness and call.is_confirmed for call in self.engine.intake.waiting):
+            if killed and self._intake is not None and self._intake.has_witnessed_jobs:
                 self._simulation.coverage["primary killed before it took a witnessed job"] += 1
             if self._journal_thread is not None and self._journal_thread.close(killed=killed):
                 self._simulation.coverage["torn journal write"] += 1

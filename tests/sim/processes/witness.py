@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from zhero._core.calls.intake import Admitted, Intake
-from zhero._core.calls.unconfirmed import SILENCE_MS
+from zhero._core.calls.intake import Intake
 from zhero._core.calls.witness import Witness
 from zhero._model.schema.effects import Effect, Send
 from zhero._model.schema.messages import Frame, IntakeRecords
+from zhero._runtime.intake_queue import SILENCE_MS, Queued
 
 from ..environment.disk import SimDisk
 from .loop import SimScheduler
@@ -48,15 +48,15 @@ class SimWitnessCalls:
         self._now_ms = now_ms
         self._send = send
         self._in_thread = in_thread
-        self._waiting: dict[Admitted, tuple[Callable[[], None], Callable[[], None]]] = {}
+        self._waiting: dict[Queued, tuple[Callable[[], None], Callable[[], None]]] = {}
 
-    def confirm(self, admitted: Admitted, on_stored: Callable[[], None], on_failure: Callable[[], None]) -> None:
+    def confirm(self, queued: Queued, on_stored: Callable[[], None], on_failure: Callable[[], None]) -> None:
         """Send the records of a call, and later call one of the two functions."""
-        assert admitted.grant.unconfirmed is not None
-        self._waiting[admitted] = on_stored, on_failure
-        frame, _ = admitted.grant.unconfirmed.request()
+        assert queued.unconfirmed is not None
+        self._waiting[queued] = on_stored, on_failure
+        frame, _ = queued.unconfirmed.request()
         self._transmit(lambda: self._send(frame))
-        self._simulation.call_later(SILENCE_MS * 1_000, lambda: self._in_thread(lambda: self._give_up(admitted)))
+        self._simulation.call_later(SILENCE_MS * 1_000, lambda: self._in_thread(lambda: self._give_up(queued)))
 
     def receive(self, frame: Frame) -> None:
         self._transmit(lambda: self._handle_reply(frame))
@@ -69,14 +69,14 @@ class SimWitnessCalls:
             simulation.call_later(simulation.rng.choice(_SEND_DELAYS_US), lambda: self._in_thread(action))
 
     def _handle_reply(self, frame: Frame) -> None:
-        for admitted in [*self._waiting]:
-            assert admitted.grant.unconfirmed is not None
-            admitted.grant.unconfirmed.handle_reply(frame)
-            if admitted.is_confirmed:
-                self._waiting.pop(admitted)[0]()
+        for queued in [*self._waiting]:
+            assert queued.unconfirmed is not None
+            queued.unconfirmed.handle_reply(frame)
+            if queued.is_confirmed:
+                self._waiting.pop(queued)[0]()
 
-    def _give_up(self, admitted: Admitted) -> None:
-        if (callbacks := self._waiting.pop(admitted, None)) is not None:
+    def _give_up(self, queued: Queued) -> None:
+        if (callbacks := self._waiting.pop(queued, None)) is not None:
             self._simulation.coverage["call repeated without the witness"] += 1
             self._intake.avoid_witness(self._now_ms())
             callbacks[1]()

@@ -17,6 +17,7 @@ from itertools import chain
 from operator import attrgetter
 from pathlib import Path
 
+from zhero._core.effects.time import Time
 from zhero._core.engine.recovery import imported_sources, rebuild_shard
 from zhero._core.failover.shard_merge import ShardMerge
 from zhero._core.journal.intake import unread_records
@@ -126,7 +127,7 @@ def merge_journals(journals: list[StoredJournal], now_ms: int, progress: Progres
         for segment in item.contents.segments
     ]
     own, delayed = (_merge(kind, copies, now_ms, progress) for kind in ("own", "delayed"))
-    pauses = Pauses()
+    pauses = Pauses(Time())
     pauses.merge([pause for journal in journals for pause in journal.contents.metadata.pauses], now_ms)
     overrides = Overrides()
     overrides.merge([override for journal in journals for override in journal.contents.overrides], now_ms)

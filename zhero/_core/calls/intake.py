@@ -3,8 +3,8 @@
 Such a job is *accepted locally*, and still starts only when it is committed:
 
 1. The engine issues a `Grant`, which states the tasks and the room for which it would refuse no call.
-2. The caller's thread calls `Intake.prepare` and `add`, appends the records to a file of the journal, syncs it
-   if a power failure could otherwise lose the job, and returns (see `_runtime/storage/journal/intake_writer.py`).
+2. The caller's thread queues the records of its call, appends them to a file of the journal, syncs it if a power
+   failure could otherwise lose the job, and returns (see `_runtime/intake_queue.py`).
 3. The engine appends the records to its own shard: in batches, and before it handles any call.
 
 The grant names the shard's backup as its *witness*, and the caller waits until that member has stored the records too
@@ -12,8 +12,7 @@ The grant names the shard's backup as its *witness*, and the caller waits until 
 members keep their journals in one directory, the grant names no witness: its copy would be on the same disk, and any
 member recovers the journal when the primary dies (see `_runtime/driver/adoption.py`).
 
-The engine never waits for a caller, because a signal handler can interrupt a caller and then wait for the engine. The
-two sides share no lock: each field has one writer, and the operations of a deque are atomic.
+Callers ask `Intake.admit`, append to the queue of their grant, and may end that grant. They change nothing else here.
 
 An intake belongs to one log of the own shard, and ends before that shard changes its role. `journal/intake.py` explains
 why a recovery neither loses nor repeats its jobs.
@@ -24,10 +23,9 @@ give the right answer before the journal is recovered.
 
 from collections import deque
 from dataclasses import dataclass, field, replace
-from operator import attrgetter
 from typing import NamedTuple
 
-from zhero._model.rules.merged_enqueues import carried_bytes, columns_for, split_by_delay
+from zhero._model.rules.merged_enqueues import carried_bytes, columns_for, depends_on_other_calls, split_by_delay
 from zhero._model.rules.releases import Feature
 from zhero._model.schema.entries import Put
 from zhero._model.schema.limits import LARGE_BYTES, Limits, Profile
@@ -51,15 +49,14 @@ from ..shard.intake_records import without_known_jobs
 from ..shard.lineage import intake_log_id
 from .admission import Admission, check_values
 from .headers import JobHeaders
-from .unconfirmed import RETRY_MS, UnconfirmedRecords
 from .witness import RECORD_MAX_BYTES, RECORD_MAX_COUNT
 
 CALL_MAX_BYTES = LARGE_BYTES
 """The maximum total size of the arguments and headers of a call that is accepted locally."""
+RETRY_MS = 1_000
+"""How long all calls go to the engine after the witness has refused a record, or has been silent."""
 RESTORED_SERIAL = 1
 """The serial number that stands for all records of earlier processes."""
-
-_options_for_the_engine = attrgetter("keyed", "key", "unique", "steps", "is_resent", "is_in_doubt", "replaces")
 
 
 class _Terms(NamedTuple):
@@ -71,18 +68,17 @@ class _Terms(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Grant:
-    """The engine's permission to accept jobs locally. Any thread may read it.
+    """The engine's permission to accept jobs locally.
 
     Attributes:
         shard_id: The shard that receives the jobs.
         log_id: The id of the intake, which the jobs have as their origin.
         tasks: The tasks whose jobs need no coordination.
-        position, serial: Those of the newest record. Only callers change them.
-        added_count, added_bytes: The jobs that callers have added.
-        waited_ms: The total time for which callers have waited for the disk or the witness.
-        max_count, max_bytes: The bounds of those two sums. Only the engine changes them.
-        unconfirmed: The records that the witness must store, or None if the grant names no witness.
+        position, serial: Those of the last record before this grant.
+        witness: The member that must store the records too, if any.
         is_on_other_host: Whether the witness is on another host, so that the records need no sync.
+        waiting: The calls whose jobs the shard does not have yet.
+        max_count, max_bytes: The bounds of all jobs under this grant together. `Intake.review` moves them.
     """
 
     shard_id: ShardId
@@ -91,18 +87,11 @@ class Grant:
     headers: JobHeaders
     position: int
     serial: int
+    witness: MemberInfo | None
+    is_on_other_host: bool
     waiting: deque[Admitted] = field(default_factory=deque["Admitted"])
-    added_count: int = 0
-    added_bytes: int = 0
-    waited_ms: int = 0
     max_count: int = 0
     max_bytes: int = 0
-    unconfirmed: UnconfirmedRecords | None = None
-    is_on_other_host: bool = False
-
-    @property
-    def witness(self) -> MemberInfo | None:
-        return None if self.unconfirmed is None else self.unconfirmed.witness
 
 
 @dataclass(slots=True, eq=False)
@@ -110,7 +99,8 @@ class Admitted:
     """The jobs of one call that a grant allows, with their number and size.
 
     Attributes:
-        position, serial: Those of the last record, or 0 unless `Intake.add` has queued the records.
+        position, serial: Those of the last record, or 0 unless the records are queued.
+        waited_ms: The total time for which the earlier calls under the grant have waited for the disk or the witness.
     """
 
     grant: Grant
@@ -119,15 +109,7 @@ class Admitted:
     size: int
     position: int = 0
     serial: int = 0
-
-    def record_acceptance(self, now_ms: int) -> None:
-        """Record that the caller's wait for the disk or the witness has ended."""
-        self.grant.waited_ms += now_ms - self.puts[0].at_ms  # If two threads collide, the estimate is a little low.
-
-    @property
-    def is_confirmed(self) -> bool:
-        """Whether the witness has stored the queued records, or the grant names none."""
-        return (records := self.grant.unconfirmed) is None or records.confirmed_position >= self.position
+    waited_ms: int = 0
 
 
 class Intake:
@@ -173,15 +155,15 @@ class Intake:
         self.taken_serial = self._taken_position = self._taken_count = self._taken_bytes = 0
         self._unstored: deque[tuple[ShardLog, int, int]] = deque()  # the log, an index, and the serial number up to it
         self._taken_index = 0  # of the last entry with records
-        self._waited_ms = 0  # `Grant.waited_ms` at the last read
+        self._waited_ms = 0  # `Admitted.waited_ms` at the last read
         self._witness_at_ms = 0  # No grant names a witness before this time.
 
     # --- callers, in any thread ---------------------------------------------------------------------------------------
 
-    def prepare(self, call: Enqueue, now_ms: int) -> Admitted | None:
+    def admit(self, call: Enqueue, now_ms: int) -> Admitted | None:
         """Return the records for a call, or None if the engine must handle the call."""
         grant = self.grant
-        if grant is None or call.task not in grant.tasks or any(_options_for_the_engine(call)):
+        if grant is None or call.task not in grant.tasks or depends_on_other_calls(call):
             return None
         spec = grant.headers.specs[call.task]
         if call.function not in ("", spec.function) or check_values(call, spec, self._limits) is not None:
@@ -193,7 +175,7 @@ class Intake:
         # A repeated call must reach the shard that has its jobs.
         if size > CALL_MAX_BYTES or call.jobs[0][0] in self._admission.forwarded:
             return None
-        if grant.unconfirmed is not None and not (_suits_witness(call) and size <= RECORD_MAX_BYTES):
+        if grant.witness is not None and not (_suits_witness(call) and size <= RECORD_MAX_BYTES):
             return None
         # After a stall, the members may have declared this node dead, and would not ask it for the job.
         if self._detector.pause_until(now_ms) >= self._profile.pause_ms:
@@ -210,34 +192,6 @@ class Intake:
             put.columns = columns_for(part)
             puts += [put] if put.columns is None else put.one_by_one()  # A record of the intake has one header.
         return Admitted(grant, puts, count, size)
-
-    def has_room(self, admitted: Admitted) -> bool:
-        """Return whether the grant is still valid and has room for the jobs."""
-        grant = admitted.grant
-        count, size = grant.added_count + admitted.count, grant.added_bytes + admitted.size
-        return grant is self.grant and count <= grant.max_count and size <= grant.max_bytes
-
-    def add(self, admitted: Admitted) -> bool:
-        """Queue the records and number them, if the grant still has room. Callers must take turns.
-
-        After True, the jobs reach the shard in any case. After an exception, call `withdraw`.
-        """
-        if not self.has_room(admitted):
-            return False
-        grant = admitted.grant
-        grant.added_count += admitted.count
-        grant.added_bytes += admitted.size
-        for put in admitted.puts:
-            put.position = grant.position = grant.position + 1
-        grant.serial += len(admitted.puts)
-        admitted.position, admitted.serial = grant.position, grant.serial
-        grant.waiting.append(admitted)
-        # The engine ends a grant before it empties the queue for the last time.
-        if grant is not self.grant and _take_back(admitted):
-            return False
-        if grant.unconfirmed is not None:  # Only now, because the next grant reuses a position that was taken back.
-            grant.unconfirmed.add(admitted.puts)
-        return True
 
     def withdraw(self) -> None:
         """End the grant. If a record could not be written, its caller must repeat the call through the engine."""
@@ -266,7 +220,7 @@ class Intake:
 
     def needs_review(self, call: Enqueue, now_ms: int) -> bool:
         """Return whether a call that was not accepted locally might be accepted after `review`."""
-        if any(_options_for_the_engine(call)):
+        if depends_on_other_calls(call):
             return False
         return (terms := self._terms(now_ms)) is not None and (terms.witness is None or _suits_witness(call))
 
@@ -305,8 +259,8 @@ class Intake:
         self._taken_index = log.last_index
         if calls[-1].grant.is_on_other_host:  # If the witness goes, these jobs are only in unsynced files.
             log.require_durability()
-        # The last call may still be waiting, so its time counts at the next read.
-        waited_ms, self._waited_ms = (total_ms := calls[-1].grant.waited_ms) - self._waited_ms, total_ms
+        # The time of the last call counts at the next read, because it had not ended when the call was queued.
+        waited_ms, self._waited_ms = (total_ms := calls[-1].waited_ms) - self._waited_ms, total_ms
         self._effects.pacing.record_intake(now_ms, len(calls), max(0, waited_ms))
 
     def restore(self, log: ShardLog, puts: list[Put]) -> None:
@@ -364,9 +318,7 @@ class Intake:
             self._shard_id, self._taken_position, self._taken_index = own.id, 0, 0
         own.before_suspending, own.before_adding_backup = self._close, None if witness is None else self._close
         tasks, headers = self._granted_tasks(witness), JobHeaders(dict(members.specs), dict(members.signatures))
-        grant = Grant(own.id, intake_log_id(own.id), tasks, headers, self._taken_position, self.taken_serial)
-        grant.unconfirmed = None if witness is None else UnconfirmedRecords(witness, own.id, grant.position)
-        grant.is_on_other_host = terms.is_on_other_host
+        grant = Grant(own.id, intake_log_id(own.id), tasks, headers, self._taken_position, self.taken_serial, *terms)
         self._taken_count = self._taken_bytes = self._waited_ms = 0
         self.waiting, self.grant = grant.waiting, grant
 
@@ -425,13 +377,3 @@ class Intake:
 def _suits_witness(call: Enqueue) -> bool:
     # Unless the directory is shared, a delayed job belongs to the owner.
     return len(call.jobs) <= RECORD_MAX_COUNT and not call.delay_ms
-
-
-def _take_back(admitted: Admitted) -> bool:
-    """Remove a call from the queue of its grant. Return False if the engine has taken the call already."""
-    try:
-        admitted.grant.waiting.remove(admitted)
-    except ValueError:
-        return False
-    admitted.position = admitted.serial = 0
-    return True

@@ -22,6 +22,7 @@ from zhero._model.schema.requests import Enqueue
 from zhero._system.concurrency.background import call_on_loop
 
 from ..clock import Clock
+from ..intake_queue import IntakeQueue, Queued
 from ..network.transport import Transport
 from .witness_calls import WitnessCalls
 
@@ -58,7 +59,7 @@ class LocalAcceptance:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._is_read_due = False
-        self._writer.connect(self._intake)
+        self._writer.connect(self._intake, IntakeQueue(self._intake))
         self._intake.is_enabled = not journal.syncs_writes  # A sync for each call would be slower than one per batch.
         self._unsynced: SimpleQueue[tuple[Reservation, Callable[[Storage], None]] | None] = SimpleQueue()
         self._closing_lock = threading.RLock()
@@ -72,20 +73,21 @@ class LocalAcceptance:
             on_synced: Must be given if the calling thread runs an event loop. If the result is `PENDING`, another
                 thread later calls it with the final result.
         """
-        admitted = self._intake.prepare(call, self._now_ms())
-        if admitted is None or ((records := admitted.grant.unconfirmed) is not None and on_synced is not None):
+        admitted = self._intake.admit(call, self._now_ms())
+        if admitted is None or (admitted.grant.witness is not None and on_synced is not None):
             return Storage.NONE
         try:
-            storage = self._append(admitted, on_synced)
+            storage, queued = self._append(admitted, on_synced)
         finally:  # The jobs of a failed or interrupted write are waiting too.
             if not self._is_read_due and self._intake.waiting:
                 self._is_read_due = True
                 call_on_loop(self._loop, self._on_wake)
-        if storage is Storage.COMPLETE and records is not None and not self._connection.confirm(admitted, records):
+        if storage is not Storage.COMPLETE or queued is None:
+            return storage
+        if (records := queued.unconfirmed) is not None and not self._connection.confirm(queued, records):
             self._intake.avoid_witness(self._now_ms())
             return Storage.UNKNOWN
-        if storage is Storage.COMPLETE:
-            admitted.record_acceptance(self._now_ms())
+        queued.record_acceptance(self._now_ms())
         return storage
 
     def accept_on_loop(self, call: Enqueue, on_result: Callable[[Storage], None]) -> None:
@@ -108,19 +110,17 @@ class LocalAcceptance:
         return not self._pacing.is_steady(now_ms) or (self._writer.syncs and not grant.is_on_other_host)
 
     def _append_on_loop(self, call: Enqueue, on_result: Callable[[Storage], None], now_ms: int) -> Storage:
-        if self._prefers_engine(now_ms) or (admitted := self._intake.prepare(call, now_ms)) is None:
+        if self._prefers_engine(now_ms) or (admitted := self._intake.admit(call, now_ms)) is None:
             return Storage.NONE
-        storage = self._append(admitted, lambda result: call_on_loop(self._loop, on_result, result))
-        if storage is not Storage.COMPLETE or admitted.grant.witness is None:
+        storage, queued = self._append(admitted, lambda result: call_on_loop(self._loop, on_result, result))
+        if storage is not Storage.COMPLETE or queued is None or queued.unconfirmed is None:
             return storage
-        self._awaited.confirm(
-            admitted, lambda: on_result(Storage.COMPLETE if admitted.is_confirmed else Storage.UNKNOWN)
-        )
+        self._awaited.confirm(queued, lambda: on_result(Storage.COMPLETE if queued.is_confirmed else Storage.UNKNOWN))
         return Storage.PENDING
 
-    def _append(self, admitted: Admitted, on_synced: Callable[[Storage], None] | None) -> Storage:
+    def _append(self, admitted: Admitted, on_synced: Callable[[Storage], None] | None) -> tuple[Storage, Queued | None]:
         if not (on_synced is None or self._speed.is_fast):
-            return Storage.NONE
+            return Storage.NONE, None
         started_at_s = 0.0 if on_synced is None else self._speed.now_s()
         if (reservation := self._writer.reserve(admitted)) is None:
             storage = Storage.NONE
@@ -130,7 +130,7 @@ class LocalAcceptance:
             storage = self._complete(reservation)
         if on_synced is not None:
             self._speed.record(started_at_s)
-        return storage
+        return storage, None if reservation is None else reservation.queued
 
     def _leave_to_thread(self, reservation: Reservation, on_synced: Callable[[Storage], None]) -> bool:
         with self._closing_lock:
@@ -144,7 +144,7 @@ class LocalAcceptance:
     def _sync_for_loops(self) -> None:
         for reservation, on_synced in iter(self._unsynced.get, None):
             storage = self._complete(reservation)
-            reservation.admitted.record_acceptance(self._now_ms())
+            reservation.queued.record_acceptance(self._now_ms())
             on_synced(storage)
             del reservation, on_synced  # The arguments may be large.
 

@@ -7,11 +7,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from zhero._core.calls.intake import Admitted, Intake
-from zhero._core.calls.unconfirmed import SILENCE_MS, UnconfirmedRecords
+from zhero._core.calls.intake import Intake
 from zhero._model.schema.messages import Frame
 
 from ..clock import Clock
+from ..intake_queue import SILENCE_MS, Queued, UnconfirmedRecords
 from ..network.transport import Transport
 
 
@@ -23,21 +23,21 @@ class WitnessCalls:
         self._transport = transport
         self._now_ms = clock.now_ms
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[tuple[Admitted, Callable[[], None]]] = deque()
+        self._waiting: deque[tuple[Queued, Callable[[], None]]] = deque()
         self._request: tuple[UnconfirmedRecords, int] | None = None  # with the position that the reply must confirm
         self._timer: asyncio.TimerHandle | None = None
         transport.on_ack = self._handle_ack
 
-    def confirm(self, admitted: Admitted, on_end: Callable[[], None]) -> None:
+    def confirm(self, queued: Queued, on_end: Callable[[], None]) -> None:
         """Send the queued records of a call to its witness. Call `on_end` after the reply, or after a silence."""
-        self._waiting.append((admitted, on_end))
+        self._waiting.append((queued, on_end))
         self._send_next()
         if self._timer is None:
             self._timer = self._loop.call_later(SILENCE_MS / 1000, self._check_silence)
 
     def _send_next(self) -> None:
         if self._request is None and self._waiting:
-            records = self._waiting[0][0].grant.unconfirmed
+            records = self._waiting[0][0].unconfirmed
             assert records is not None
             frame, position = records.request()
             self._request = records, position
@@ -52,15 +52,15 @@ class WitnessCalls:
             self._give_up()
             return
         while self._waiting and self._waiting[0][0].is_confirmed:
-            admitted, on_end = self._waiting.popleft()
-            admitted.record_acceptance(self._now_ms())
+            queued, on_end = self._waiting.popleft()
+            queued.record_acceptance(self._now_ms())
             on_end()
         self._send_next()
 
     def _check_silence(self) -> None:
         # One timer serves many calls, which is cheaper than a timer for each.
         self._timer = None
-        if self._waiting and (left_ms := self._waiting[0][0].puts[0].at_ms + SILENCE_MS - self._now_ms()) > 0:
+        if self._waiting and (left_ms := self._waiting[0][0].call.puts[0].at_ms + SILENCE_MS - self._now_ms()) > 0:
             self._timer = self._loop.call_later(left_ms / 1000, self._check_silence)
         elif self._waiting:
             self._give_up()

@@ -12,12 +12,11 @@ from random import Random
 
 import zmq
 
-from zhero._core.calls.intake import Admitted
-from zhero._core.calls.unconfirmed import SILENCE_MS, UnconfirmedRecords
 from zhero._model.codec import frames as wire
 from zhero._model.schema.members import Incarnation
 
 from ..discovery.secrets import Keyring
+from ..intake_queue import SILENCE_MS, Queued, UnconfirmedRecords
 from .nonblocking import CALLS, Socket
 from .sockets import ZmqContext, connect, new_socket
 
@@ -50,15 +49,15 @@ class WitnessConnection:
         self._witness: Incarnation | None = None  # the socket's peer, while no reply is outstanding
         self._descriptor = -1
 
-    def confirm(self, admitted: Admitted, records: UnconfirmedRecords) -> bool:
+    def confirm(self, queued: Queued, records: UnconfirmedRecords) -> bool:
         """Block until the witness has stored the records of a call. Return False after a refusal or a silence."""
         until_s = time.monotonic() + SILENCE_MS / 1000
         try:
             if not self._lock.acquire(timeout=SILENCE_MS / 1000) or self._is_in_use:
-                return admitted.is_confirmed
+                return queued.is_confirmed
             try:
                 self._is_in_use = True
-                while not admitted.is_confirmed:
+                while not queued.is_confirmed:
                     if not self._exchange(records, until_s):
                         return False
                 return True

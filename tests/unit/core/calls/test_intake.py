@@ -175,7 +175,7 @@ def test_stall_ends_the_grant_and_loses_no_job():
     jobs = accept_unread(peer)
     peer.stopped = True
     cluster.run(30_000)
-    assert peer.engine.intake.prepare(Enqueue("t", [(cluster.new_id(), NO_PARAMS)]), peer.clock_ms) is None
+    assert peer.engine.intake.admit(Enqueue("t", [(cluster.new_id(), NO_PARAMS)]), peer.clock_ms) is None
     peer.stopped = False
     cluster.run(15_000)
     assert sorted(started(cluster, jobs)) == jobs

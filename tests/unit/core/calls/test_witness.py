@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
-from zhero._core.calls.intake import Admitted
-from zhero._core.calls.unconfirmed import RETRY_MS
+from zhero._core.calls.intake import RETRY_MS, Admitted
 from zhero._core.calls.witness import MESSAGE_MAX_COUNT, RECORD_MAX_BYTES, RECORD_MAX_COUNT
 from zhero._core.replication import witnessed
 from zhero._model.schema.entries import Put
@@ -20,6 +19,7 @@ from zhero._model.schema.messages import AppendEntries, Frame, IntakeRecords
 from zhero._model.schema.payloads import NO_PARAMS
 from zhero._model.schema.requests import Accepted, CancelJob, Enqueue, Leave, PauseJobs
 from zhero._model.schema.values import TaskSpec
+from zhero._runtime.intake_queue import Queued
 
 SPECS = (TaskSpec("doubled", backups=2),)
 
@@ -37,14 +37,14 @@ def witnessed_cluster(names="ab", limits=None) -> tuple[Cluster, Peer, Peer]:
 
 def prepare(primary: Peer, task="t", count=1, params=NO_PARAMS, **options) -> Admitted | None:
     jobs = [(primary.cluster.new_id(), params) for _ in range(count)]
-    return primary.engine.intake.prepare(Enqueue(task, jobs, **options), primary.clock_ms)
+    return primary.engine.intake.admit(Enqueue(task, jobs, **options), primary.clock_ms)
 
 
-def add(primary: Peer, task="t") -> Admitted:
+def add(primary: Peer, task="t") -> Queued:
     """Add a record to the intake, and write it nowhere."""
-    admitted = prepare(primary, task)
-    assert primary.engine.intake.add(admitted)
-    return admitted
+    queued = primary.intake_queue.add(prepare(primary, task))
+    assert queued
+    return queued
 
 
 def deliver(witness: Peer, frame: Frame) -> Frame:
@@ -56,16 +56,16 @@ def deliver(witness: Peer, frame: Frame) -> Frame:
     return port.reply(frame, message)
 
 
-def confirm(witness: Peer, admitted: Admitted) -> bool:
-    records = admitted.grant.unconfirmed
+def confirm(witness: Peer, queued: Queued) -> bool:
+    records = queued.unconfirmed
     records.handle_reply(deliver(witness, records.request()[0]))
-    return admitted.is_confirmed
+    return queued.is_confirmed
 
 
 def accept(primary: Peer, witness: Peer, count=3, task="t") -> list:
     calls = [add(primary, task) for _ in range(count)]
     assert confirm(witness, calls[-1])
-    return [call.puts[0].jobs[0][0] for call in calls]
+    return [queued.call.puts[0].jobs[0][0] for queued in calls]
 
 
 def restart(cluster: Cluster, name: str, *seeds: str) -> Peer:
@@ -123,7 +123,7 @@ def test_call_that_does_not_suit_a_witness_goes_to_the_engine(call):
 
 def test_unconfirmed_call_is_recognized_and_the_witness_gets_a_pause():
     cluster, primary, _ = witnessed_cluster()
-    intake, jobs = primary.engine.intake, add(primary).puts[0].jobs
+    intake, jobs = primary.engine.intake, add(primary).call.puts[0].jobs
     intake.avoid_witness(primary.clock_ms)
     assert primary.ask_and_wait(Enqueue("t", jobs)) == Accepted([jobs[0][0]])
     has_grant = []
@@ -159,15 +159,15 @@ def test_later_caller_sends_the_records_that_were_lost():
     first, second = add(primary), add(primary)
     assert confirm(witness, second)
     assert first.is_confirmed
-    assert second.grant.unconfirmed.request()[0].messages[0].records == []
+    assert second.unconfirmed.request()[0].messages[0].records == []
 
 
 def test_record_after_a_gap_is_not_stored():
     _, primary, witness = witnessed_cluster()
     _, second = add(primary), add(primary)
-    frame, _ = second.grant.unconfirmed.request()
+    frame, _ = second.unconfirmed.request()
     del frame.messages[0].records[0]
-    second.grant.unconfirmed.handle_reply(deliver(witness, frame))
+    second.unconfirmed.handle_reply(deliver(witness, frame))
     assert not second.is_confirmed
     assert not witness.disk.has_intake
 
@@ -194,7 +194,7 @@ def test_entry_that_is_not_journaled_confirms_nothing_before_it():
 def test_only_the_primary_may_send_records():
     cluster, primary, witness = witnessed_cluster("abc")
     (other,) = set(cluster.peers.values()) - {primary, witness}
-    frame, _ = add(primary).grant.unconfirmed.request()
+    frame, _ = add(primary).unconfirmed.request()
     for wrong in (replace(frame, sender=other.incarnation), replace(frame, to=other.incarnation)):
         assert deliver(witness, wrong).messages[0].position == 0
     assert deliver(witness, frame).messages[0].position == 1
@@ -221,7 +221,7 @@ def test_only_the_primary_may_send_records():
 def test_invalid_record_is_reported_and_not_stored(change):
     cluster, primary, witness = witnessed_cluster()
     cluster.faulty.add("b")
-    frame, _ = add(primary).grant.unconfirmed.request()
+    frame, _ = add(primary).unconfirmed.request()
     (message,) = frame.messages
     frame.messages = [IntakeRecords(message.shard_id, [replace(message.records[0], **change)])]
     assert deliver(witness, frame).messages[0].position == 0

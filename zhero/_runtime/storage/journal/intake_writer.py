@@ -36,6 +36,7 @@ from .intake_files import MARKER_BYTES, WITNESSED_SUFFIX, BodyEncoder, file_name
 if TYPE_CHECKING:
     from zhero._core.calls.intake import Admitted, Grant, Intake
 
+    from ...intake_queue import IntakeQueue, Queued
     from .shared_files import SharedFiles
 
 FILE_BYTES = MIB
@@ -93,7 +94,7 @@ class _File:
 class Reservation(NamedTuple):
     """The place of a call's records. They end at the offset `end_bytes`."""
 
-    admitted: Admitted
+    queued: Queued
     directory: OpenDirectory
     file: _File
     end_bytes: int
@@ -117,6 +118,7 @@ class IntakeWriter:
         self._sealed_serial = 0  # The journal had the records up to this serial number when the files were sealed.
         self._rng = Random()
         self._intake: Intake | None = None
+        self._queue: IntakeQueue | None = None
         self._encoder, self._exists = BodyEncoder(), choose_path_check()
         self.use_folder(folder, shared)
 
@@ -156,23 +158,23 @@ class IntakeWriter:
             except RuntimeError:
                 pass
 
-    def connect(self, intake: Intake) -> None:
+    def connect(self, intake: Intake, queue: IntakeQueue) -> None:
         """Start writing for the engine's intake. Call this before the engine issues a grant."""
-        self._intake = intake
+        self._intake, self._queue = intake, queue
 
     def reserve(self, admitted: Admitted) -> Reservation | None:
         """Reserve a place for the records of a call, without waiting for a sync. `complete` must follow.
 
         After None, pass the call to the engine.
         """
-        intake, shared = self._intake, self._shared
-        if intake is None:
+        queue, shared = self._queue, self._shared
+        if queue is None:
             return None
         payload_ids: list[bytes] = []
         if admitted.size <= (SYNCED_INLINE_BYTES if self.syncs else SHARED_BYTES) or shared is None:
             bodies = [*map(self._encoder.encode, admitted.puts)]
-            return self._locked(self._add, intake, admitted, bodies, shared, payload_ids)
-        if not intake.has_room(admitted):  # Refused calls must not fill the disk.
+            return self._locked(self._add, queue, admitted, bodies, shared, payload_ids)
+        if not queue.has_room(admitted):  # Refused calls must not fill the disk.
             return None
 
         def share(value: bytes) -> bytes | None:
@@ -182,28 +184,31 @@ class IntakeWriter:
 
         try:
             bodies = [self._encoder.encode(put, share) for put in admitted.puts]
-            return self._locked(self._add, intake, admitted, bodies, shared, payload_ids)
+            return self._locked(self._add, queue, admitted, bodies, shared, payload_ids)
         finally:
             shared.unpin(payload_ids)
 
     def complete(self, reservation: Reservation) -> bool:
         """Write the reserved records, and return whether they are stored. If not, pass the call to the engine."""
-        admitted, directory, file, _, unwritten, offset = reservation
+        queued, directory, file, _, unwritten, offset = reservation
         try:
             is_written = self._sync(reservation) if file.syncs else self._write(directory, file, unwritten, offset)
         except OSError:
             is_written = False
-        file.callers.discard(admitted)
+        file.callers.discard(queued.call)
         if is_written:
             return True
+        self._withdraw()
+        # A node that has stopped meanwhile could not answer a repeated call.
+        return queued.call.serial <= self._final_serial
+
+    def _withdraw(self) -> None:
         assert self._intake is not None
         self._intake.withdraw()
-        # A node that has stopped meanwhile could not answer a repeated call.
-        return admitted.serial <= self._final_serial
 
     def _add(
         self,
-        intake: Intake,
+        queue: IntakeQueue,
         admitted: Admitted,
         bodies: list[tuple[bytes, int]],
         shared: SharedFiles | None,
@@ -215,7 +220,7 @@ class IntakeWriter:
         if directory is None or shared is not self._shared:
             return None
         try:
-            if not intake.add(admitted):
+            if (queued := queue.add(admitted)) is None:
                 return None
             file = self._reserve(admitted, bodies)
             if payload_ids:
@@ -223,10 +228,10 @@ class IntakeWriter:
                 file.payloads_bytes += admitted.size
                 payload_ids.clear()
         except BaseException:  # A signal handler has raised, and the file may lack a position.
-            intake.withdraw()
+            self._withdraw()
             raise
         file.callers.add(admitted)
-        return Reservation(admitted, directory, file, file.size_bytes, *file.list_unwritten())
+        return Reservation(queued, directory, file, file.size_bytes, *file.list_unwritten())
 
     def _reserve(self, admitted: Admitted, bodies: list[tuple[bytes, int]]) -> _File:
         file = self._current

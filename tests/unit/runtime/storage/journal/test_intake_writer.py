@@ -42,7 +42,7 @@ class Callers:
         self.journal.start(lambda ticket: is_written.set(), lambda fault, reason: None, lambda: None)
         self.journal.append(Persist(1, [CreateSegment(1, self.shard_id, False, 0)]))
         assert is_written.wait(PATIENCE_S)
-        self.journal.intake.connect(self.intake)
+        self.journal.intake.connect(self.intake, self.peer.intake_queue)
         self.peer.engine.disk.set_directory_id(1)
         self.read()
 
@@ -50,7 +50,7 @@ class Callers:
         self.peer.do(self.peer.engine.disk.handle_intake)
 
     def accept(self, job, params=NO_PARAMS, **options):
-        admitted = self.intake.prepare(Enqueue("t", [(JobId(job), params)], **options), self.peer.clock_ms)
+        admitted = self.intake.admit(Enqueue("t", [(JobId(job), params)], **options), self.peer.clock_ms)
         return admitted is not None and self.store(admitted)
 
     def store(self, admitted):
@@ -130,7 +130,7 @@ def test_stalled_write_blocks_only_its_own_caller(callers, monkeypatch, file_byt
 @pytest.mark.parametrize("step", ["has_room", "_reserve"])
 def test_interrupted_caller_blocks_neither_the_engine_nor_other_callers(callers, monkeypatch, step):
     """A signal handler waits until the node has stopped, or enqueues a job itself."""
-    target = callers.intake if step == "has_room" else callers.journal.intake
+    target = callers.peer.intake_queue if step == "has_room" else callers.journal.intake
     original, results = getattr(target, step), []
 
     def interrupted(*arguments):
@@ -267,7 +267,7 @@ def test_large_argument_is_stored_in_its_record_if_its_file_cannot_be_written(ca
 
 
 def test_call_without_room_writes_no_payload_file(callers):
-    admitted = callers.intake.prepare(Enqueue("t", [(JobId(1), LARGE[0])]), callers.peer.clock_ms)
+    admitted = callers.intake.admit(Enqueue("t", [(JobId(1), LARGE[0])]), callers.peer.clock_ms)
     callers.intake.withdraw()
     assert not callers.store(admitted)
     assert not [*(callers.folder / PAYLOADS_DIR).iterdir()]
@@ -275,7 +275,7 @@ def test_call_without_room_writes_no_payload_file(callers):
 
 def test_sealed_file_stays_until_its_callers_have_finished_and_passes_no_stored_record_on(callers):
     writer = callers.journal.intake
-    admitted = callers.intake.prepare(Enqueue("t", [(JobId(1), b"secret")]), callers.peer.clock_ms)
+    admitted = callers.intake.admit(Enqueue("t", [(JobId(1), b"secret")]), callers.peer.clock_ms)
     slow_call = writer.reserve(admitted)
     callers.read()
     callers.cluster.until(lambda: callers.intake.stored_serial == admitted.serial)
