@@ -16,6 +16,7 @@ While a loss or an unused journal is known, two clean rounds show only that no m
 
 from __future__ import annotations
 
+import dataclasses
 from dataclasses import replace
 from enum import Enum
 
@@ -86,6 +87,7 @@ class Lookup:
         return Refused(reason, job, self.doubt if verdict is Verdict.OUT_OF_REACH else "")
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Absence:
     """Decides whether the rounds of a lookup prove that a job does not exist.
 
@@ -93,21 +95,14 @@ class Absence:
         changes_count: How often a shard has moved or the members have changed.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        readiness: Readiness,
-        moves: ShardMoves,
-        ownership: Ownership,
-        placement: Placement,
-        journal: JournalWriter,
-    ) -> None:
-        self._readiness = readiness
-        self._moves = moves
-        self._ownership = ownership
-        self._placement = placement
-        self._journal = journal
-        self._members = member_list
+    _members: MemberList
+    _readiness: Readiness
+    _moves: ShardMoves
+    _ownership: Ownership
+    _placement: Placement
+    _journal: JournalWriter
+
+    def __post_init__(self) -> None:
         self.changes_count = 0
         self._joins_end_at_ms = 0
         # The shards of departed members, and the peers from before a restart, each with the end of the wait for it.

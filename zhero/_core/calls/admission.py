@@ -10,7 +10,7 @@ now full or the task has been removed.
 
 from collections import OrderedDict, deque
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import itemgetter
 
@@ -87,41 +87,29 @@ def _can_free_id(job: JobId, call: Enqueue) -> bool:
     return can_free_id(job, Header(call.task, key=call.key, carried=call.carried))
 
 
+@dataclass(eq=False, repr=False)
 class Admission:
     """Checks new jobs against the node's limits, and then either stores the jobs in a shard or refuses them."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        majority: Majority,
-        shards: LocalShards,
-        replicas: Replicas,
-        replication: Replicator,
-        readiness: Readiness,
-        unique: UniqueUpkeep,
-        imports: ReplicaImports,
-        journal: JournalWriter,
-        codec: Codec,
-        limits: Limits,
-        effects: EffectBuffer,
-    ) -> None:
-        self._member_list = member_list
-        self._majority = majority
-        self._replicas = replicas
-        self._replication = replication
-        self._readiness = readiness
-        self._unique = unique
-        self._imports = imports
-        self._journal = journal
-        self._codec = codec
-        self._limits = limits
-        self._name = member_list.local.info.name
-        self._shards = shards
-        self._specs = member_list.specs
-        self._effects = effects
-        self._headers = JobHeaders(member_list.specs, member_list.signatures)
+    _member_list: MemberList
+    _majority: Majority
+    _shards: LocalShards
+    _replicas: Replicas
+    _replication: Replicator
+    _readiness: Readiness
+    _unique: UniqueUpkeep
+    _imports: ReplicaImports
+    _journal: JournalWriter
+    _codec: Codec
+    _limits: Limits
+    _effects: EffectBuffer
+
+    def __post_init__(self) -> None:
+        self._name = self._member_list.local.info.name
+        self._specs = self._member_list.specs
+        self._headers = JobHeaders(self._member_list.specs, self._member_list.signatures)
         self.due_times = DueTimes()
-        self.erasure_guard = ErasureGuard(member_list)
+        self.erasure_guard = ErasureGuard(self._member_list)
         self.after_erasures = self.erasure_guard.after_erasures  # The intake admits jobs without `put`.
         self.forwarded: OrderedDict[JobId, None] = OrderedDict()  # The first job of each call that went to the owner.
         self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.

@@ -7,7 +7,7 @@ limits is refused.
 """
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from zhero._model.rules.releases import Feature
@@ -61,58 +61,45 @@ _FAST_PATH_CALLS = (*STORING_CALLS, AwaitResult, SaveCheckpoint, SendMail, ReadM
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
+@dataclass(eq=False, repr=False)
 class Calls:
     """Receives the calls to the engine (enqueue, cancel, list and so on), and passes each call to its handler."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        founding: Founding,
-        shards: LocalShards,
-        waiters: Waiters,
-        watches: Watches,
-        effects: EffectBuffer,
-        handlers: CallHandlers,
-        local: LocalCalls,
-        deferred: DeferredCalls,
-        intake: Intake,
-        routing: Routing,
-        replies: Replies,
-        exports: Exports,
-    ) -> None:
-        self._member_list = member_list
-        self._founding = founding
-        self._shards = shards
-        self._waiters = waiters
-        self._watches = watches
-        self._effects = effects
-        self._handlers = handlers
-        self._local = local
-        self._deferred = deferred
-        self._intake = intake
-        self._routing = routing
-        self._replies = replies
-        self._exports = exports
+    _member_list: MemberList
+    _founding: Founding
+    _shards: LocalShards
+    _waiters: Waiters
+    _watches: Watches
+    _effects: EffectBuffer
+    _handlers: CallHandlers
+    _local: LocalCalls
+    _deferred: DeferredCalls
+    _intake: Intake
+    _routing: Routing
+    _replies: Replies
+    _exports: Exports
+
+    def __post_init__(self) -> None:
         # The first step for a call from this process or a client. It may forward the call to other members.
         self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
-            Enqueue: handlers.enqueues.enqueue,
-            ChangeSchedule: handlers.dynamic_schedules.route,
-            CancelJob: handlers.jobs.route,
-            WakeJob: handlers.jobs.route,
-            RescheduleJob: handlers.jobs.route_reschedule,
-            RetryFailedJob: handlers.jobs.route,
-            DiscardFailedJob: handlers.jobs.route,
-            AwaitResult: handlers.jobs.route_await,
-            SaveCheckpoint: handlers.jobs.route,
+            Enqueue: self._handlers.enqueues.enqueue,
+            ChangeSchedule: self._handlers.dynamic_schedules.route,
+            CancelJob: self._handlers.jobs.route,
+            WakeJob: self._handlers.jobs.route,
+            RescheduleJob: self._handlers.jobs.route_reschedule,
+            RetryFailedJob: self._handlers.jobs.route,
+            DiscardFailedJob: self._handlers.jobs.route,
+            AwaitResult: self._handlers.jobs.route_await,
+            SaveCheckpoint: self._handlers.jobs.route,
             **dict.fromkeys((SendMail, ReadMail, TendChildren), self._route_mail),
             AreIdsUnused: self._route_id_check,
             StopTask: self._route_to_owner,
             StartTask: self._route_to_owner,
-            PauseJobs: handlers.cluster.pause,
-            SetLimit: handlers.overrides.set_limit,
-            ListOverrides: handlers.overrides.list_page,
-            AskHistory: handlers.history.ask,
-            **dict.fromkeys(CLUSTER_QUERIES, handlers.cluster.query),
+            PauseJobs: self._handlers.cluster.pause,
+            SetLimit: self._handlers.overrides.set_limit,
+            ListOverrides: self._handlers.overrides.list_page,
+            AskHistory: self._handlers.history.ask,
+            **dict.fromkeys(CLUSTER_QUERIES, self._handlers.cluster.query),
             **dict.fromkeys(RESTORE_CALLS, self._route_to_owner),
         }
 

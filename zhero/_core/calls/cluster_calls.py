@@ -1,7 +1,7 @@
 """The handlers of calls that involve every member: job listings, counts, statistics, status, pause and resume."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -67,6 +67,7 @@ REMOVAL_MS = 30_000
 """How long the members of a data directory may take to recover and remove the journal of a former member."""
 
 
+@dataclass(eq=False, repr=False)
 class ClusterCalls:
     """The handlers of calls that involve every member, such as listing jobs or pausing a task.
 
@@ -74,52 +75,37 @@ class ClusterCalls:
         unrecovered_nodes: See `DiskPort.set_unrecovered_nodes`.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        limit_pauses: LimitPauses,
-        limits: Limits,
-        effects: EffectBuffer,
-        lookup: JobLookup,
-        inspection: Inspection,
-        gather: Gather,
-        absence: Absence,
-        exports: Exports,
-        task_tables: TaskTables,
-        routing: Routing,
-        replies: Replies,
-        transfers: Transfers,
-        journal: JournalWriter,
-        eraser: Eraser,
-    ) -> None:
-        self._shards = shards
-        self._limit_pauses = limit_pauses
-        self._limits = limits
-        self._effects = effects
+    _member_list: MemberList
+    _shards: LocalShards
+    _limit_pauses: LimitPauses
+    _limits: Limits
+    _effects: EffectBuffer
+    _lookup: JobLookup
+    _inspection: Inspection
+    gather: Gather
+    _absence: Absence
+    _exports: Exports
+    _task_tables: TaskTables
+    _routing: Routing
+    _replies: Replies
+    _transfers: Transfers
+    _journal: JournalWriter
+    _eraser: Eraser
+
+    def __post_init__(self) -> None:
         self.unrecovered_nodes: list[str] = []
-        self._transfers = transfers
-        self._journal = journal
-        self._member_list = member_list
-        self._lookup = lookup
-        self._absence = absence
-        self._inspection = inspection
-        self._routing = routing
-        self.gather = gather
         self.pages = PagedAnswers()
-        self._replies = replies
-        self._task_tables = task_tables
         # The callers that wait until all members know of their change, each with the `done` of its answer.
         self._confirming: dict[Caller, bool] = {}
         self._own_answers: dict[type[Any], Callable[[Any, int], Answer]] = {
-            FindJob: lookup.find,
-            EraseJobs: eraser.answer,
-            BeginExport: exports.begin,
-            CheckExport: exports.check,
-            ReadExport: exports.read,
-            CountJobs: inspection.count,
-            GetStats: inspection.stats,
-            GetStatus: inspection.status,
+            FindJob: self._lookup.find,
+            EraseJobs: self._eraser.answer,
+            BeginExport: self._exports.begin,
+            CheckExport: self._exports.check,
+            ReadExport: self._exports.read,
+            CountJobs: self._inspection.count,
+            GetStats: self._inspection.stats,
+            GetStatus: self._inspection.status,
         }
 
     def query(self, caller: Caller, call: Call, now_ms: int) -> None:

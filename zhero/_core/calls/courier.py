@@ -9,6 +9,7 @@ shards have changed, the courier therefore asks the owner once about the unfinis
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from itertools import batched, count
 from typing import NamedTuple
@@ -58,6 +59,7 @@ class _Item(NamedTuple):
 _Route = tuple[ParcelAction, JobId]
 
 
+@dataclass(eq=False, repr=False)
 class Courier:
     """Sends the letters of parcels. Those with one action and one job go in order, in one call at a time.
 
@@ -65,29 +67,18 @@ class Courier:
         has_all_jobs: Returns whether no takeover and no import is still adding jobs to the local shards.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        readiness: Readiness,
-        ownership: Ownership,
-        codec: Codec,
-        effects: EffectBuffer,
-        mail: MailCalls,
-        routing: Routing,
-        absence: Absence,
-        has_all_jobs: Callable[[], bool],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._readiness = readiness
-        self._ownership = ownership
-        self._codec = codec
-        self._effects = effects
-        self._mail = mail
-        self._routing = routing
-        self._absence = absence
-        self._has_all_jobs = has_all_jobs
+    _member_list: MemberList
+    _shards: LocalShards
+    _readiness: Readiness
+    _ownership: Ownership
+    _codec: Codec
+    _effects: EffectBuffer
+    _mail: MailCalls
+    _routing: Routing
+    _absence: Absence
+    _has_all_jobs: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._refs = count(-1, -1)
         self._on_answer: dict[int, Callable[[Answer, int], None]] = {}
         self._routes: dict[_Route, deque[_Item]] = {}

@@ -1,5 +1,7 @@
 """The calls that wait until this node is ready, for example until it has joined the cluster."""
 
+from dataclasses import dataclass
+
 from zhero._model.schema.effects import Caller
 from zhero._model.schema.erasures import EraseJobs
 from zhero._model.schema.exports import BeginExport, StageRestore
@@ -34,6 +36,7 @@ _CALLS_FOR_ALL_JOBS = (PauseJobs, SetLimit, ListOverrides, ListJobs, CountJobs, 
 """The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
 
 
+@dataclass(eq=False, repr=False)
 class DeferredCalls:
     """Decides which calls must wait, and stores them.
 
@@ -41,23 +44,15 @@ class DeferredCalls:
         waiting: The calls, in the order of their arrival.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        majority: Majority,
-        shards: LocalShards,
-        readiness: Readiness,
-        limits: Limits,
-        admission: Admission,
-        replies: Replies,
-    ) -> None:
-        self._member_list = member_list
-        self._majority = majority
-        self._shards = shards
-        self._readiness = readiness
-        self._limits = limits
-        self._admission = admission
-        self._replies = replies
+    _member_list: MemberList
+    _majority: Majority
+    _shards: LocalShards
+    _readiness: Readiness
+    _limits: Limits
+    _admission: Admission
+    _replies: Replies
+
+    def __post_init__(self) -> None:
         self.waiting: list[tuple[Caller, Call]] = []
         self._jobs_count = self._bytes = 0  # The number of deferred jobs, and the size of their arguments.
         self._queries_wait_until_ms: int | None = None

@@ -12,6 +12,7 @@ The caller receives `Accepted` once the job is replicated. A call that is accept
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from zhero._model.rules.merged_enqueues import check_merged, depends_on_other_calls, single_call, split_by_delay
@@ -55,38 +56,23 @@ class Destination(Enum):
     OWNER_IN_ORDER = auto()
 
 
+@dataclass(eq=False, repr=False)
 class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        scheduler: Scheduler,
-        waiters: Waiters,
-        ownership: Ownership,
-        learn_renames: Callable[[ShardLog, int], None],
-        limits: Limits,
-        effects: EffectBuffer,
-        admission: Admission,
-        intake: Intake,
-        order: CallOrder,
-        routing: Routing,
-        replies: Replies,
-    ) -> None:
-        self._scheduler = scheduler
-        self._waiters = waiters
-        self._ownership = ownership
-        self._learn_renames = learn_renames
-        self._limits = limits
-        self._effects = effects
-        self._member_list = member_list
-        self._shards = shards
-        self._admission = admission
-        self._intake = intake
-        self._order = order
-        self._routing = routing
-        self._replies = replies
+    _member_list: MemberList
+    _shards: LocalShards
+    _scheduler: Scheduler
+    _waiters: Waiters
+    _ownership: Ownership
+    _learn_renames: Callable[[ShardLog, int], None]
+    _limits: Limits
+    _effects: EffectBuffer
+    _admission: Admission
+    _intake: Intake
+    _order: CallOrder
+    _routing: Routing
+    _replies: Replies
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and store its jobs on this node or forward the call to the owner.

@@ -12,6 +12,7 @@ The caller repeats `EraseJobs` until every member has done both.
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from itertools import batched
 
 from zhero._model.rules.erasures import KEY_BYTES, call_time_ms
@@ -48,6 +49,7 @@ COUNTS_MAX_COUNT = 1_000
 """For how many recent erasures a member remembers the number of removed jobs."""
 
 
+@dataclass(eq=False, repr=False)
 class Eraser:
     """Sweeps the shards and scrubs the files of this node.
 
@@ -55,28 +57,18 @@ class Eraser:
         has_all_jobs: Returns whether no takeover and no import is adding jobs.
     """
 
-    def __init__(
-        self,
-        members: MemberList,
-        shards: LocalShards,
-        replicas: Replicas,
-        readiness: Readiness,
-        guard: ErasureGuard,
-        worker: LocalWorker,
-        journal: JournalWriter,
-        effects: EffectBuffer,
-        has_all_jobs: Callable[[], bool],
-    ) -> None:
-        self._members = members
-        self._table = members.overrides
-        self._shards = shards
-        self._replicas = replicas
-        self._readiness = readiness
-        self._guard = guard
-        self._worker = worker
-        self._journal = journal
-        self._effects = effects
-        self._has_all_jobs = has_all_jobs
+    _members: MemberList
+    _shards: LocalShards
+    _replicas: Replicas
+    _readiness: Readiness
+    _guard: ErasureGuard
+    _worker: LocalWorker
+    _journal: JournalWriter
+    _effects: EffectBuffer
+    _has_all_jobs: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        self._table = self._members.overrides
         self._known = self._table.erasures
         self._sweep: Iterator[object] | None = None
         self._swept_logs: tuple[ShardLog, ...] = ()  # The sweep begins again if these change.
@@ -86,7 +78,7 @@ class Eraser:
         self._scrub_at_ms: int | None = None
         self._counts = Counter[int]()  # by the version of the erasure
         self._now_ms = 0
-        shards.watch_imports(self._check_import)
+        self._shards.watch_imports(self._check_import)
 
     def _matcher(self) -> Matcher:
         return Matcher(self._table.erasures, self._members.time.wall_offset_ms)

@@ -12,6 +12,7 @@ the snapshots (see `LateJobs`). The export therefore has every job that existed 
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator
 
 from zhero._model.schema.entries import Entry, Imported
@@ -94,6 +95,7 @@ class _Export:
     number: int = -1
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Exports:
     """Answers the calls of an export from this member's shards.
 
@@ -101,21 +103,14 @@ class Exports:
         is_recovering: Returns whether this node is still recovering from its journal.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        readiness: Readiness,
-        offers: Offers,
-        takeover: Takeover,
-        is_recovering: Callable[[], bool],
-    ) -> None:
-        self._readiness = readiness
-        self._offers = offers
-        self._takeover = takeover
-        self._member_list = member_list
-        self._shards = shards
-        self._is_recovering = is_recovering
+    _member_list: MemberList
+    _shards: LocalShards
+    _readiness: Readiness
+    _offers: Offers
+    _takeover: Takeover
+    _is_recovering: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self.by_id: dict[JobId, _Export] = {}
 
     def begin(self, call: BeginExport, now_ms: int) -> ExportState:

@@ -14,6 +14,7 @@ this node's answer, which lists the other members as unreachable.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import field
 
@@ -122,6 +123,7 @@ class _Query:
         return JobList(jobs, self.total, unreachable)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Gather:
     """Sends queries, such as job listings and counts, to all members, and merges their answers.
 
@@ -129,23 +131,15 @@ class Gather:
         find: Returns this node's own answer for a further round of a job lookup.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        profile: Profile,
-        effects: EffectBuffer,
-        absence: Absence,
-        likely: LikelyPrimaries,
-        find: Callable[[FindJob, int], Answer],
-        counters: ClusterCounters,
-    ) -> None:
-        self._profile = profile
-        self._effects = effects
-        self._absence = absence
-        self._likely = likely
-        self._find = find
-        self._counters = counters
-        self._member_list = member_list
+    _member_list: MemberList
+    _profile: Profile
+    _effects: EffectBuffer
+    _absence: Absence
+    _likely: LikelyPrimaries
+    _find: Callable[[FindJob, int], Answer]
+    _counters: ClusterCounters
+
+    def __post_init__(self) -> None:
         self._ref = 0
         self._queries: dict[int, _Query] = {}
         self._complete: list[tuple[Caller, Answer]] = []

@@ -14,7 +14,7 @@ not report it until it serves the copy, and states that its answer is incomplete
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.requests import (
     ClusterStatus,
@@ -54,6 +54,7 @@ from .stuck_work import NeededTasks, unfinished_runs
 from .wait_reasons import WaitExplainer
 
 
+@dataclass(eq=False, repr=False)
 class Inspection:
     """A read-only view of this node's jobs and counters, for answering queries.
 
@@ -61,48 +62,29 @@ class Inspection:
         new_explainer: Creates the object that explains, for one answer, why jobs wait.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        membership: Membership,
-        reachability: Reachability,
-        shards: LocalShards,
-        replicas: Replicas,
-        replication: Replicator,
-        scheduler: Scheduler,
-        wait_times: WaitTimes,
-        waiters: Waiters,
-        limit_pauses: LimitPauses,
-        overrides: OverrideUpkeep,
-        ownership: Ownership,
-        imports: ReplicaImports,
-        journal: JournalWriter,
-        reported: ReportedShards,
-        queues: NamedQueues,
-        new_explainer: Callable[[], WaitExplainer],
-        probes: RuntimeProbes,
-        now_ms: int,
-    ) -> None:
-        self._membership = membership
-        self._reachability = reachability
-        self._replicas = replicas
-        self._replication = replication
-        self._scheduler = scheduler
-        self._wait_times = wait_times
-        self._limit_pauses = limit_pauses
-        self._overrides = overrides
-        self._ownership = ownership
-        self._imports = imports
-        self._journal = journal
-        self._member_list = member_list
-        self._shards = shards
-        self._reported = reported
-        self._queues = queues
-        self._new_explainer = new_explainer
-        self._probes = probes
-        self.counters = ClusterCounters(waiters.by_task, member_list)
-        self._since_ms = now_ms
-        self._needed_tasks = NeededTasks(member_list)
+    _member_list: MemberList
+    _membership: Membership
+    _reachability: Reachability
+    _shards: LocalShards
+    _replicas: Replicas
+    _replication: Replicator
+    _scheduler: Scheduler
+    _wait_times: WaitTimes
+    _waiters: Waiters
+    _limit_pauses: LimitPauses
+    _overrides: OverrideUpkeep
+    _ownership: Ownership
+    _imports: ReplicaImports
+    _journal: JournalWriter
+    _reported: ReportedShards
+    _queues: NamedQueues
+    _new_explainer: Callable[[], WaitExplainer]
+    _probes: RuntimeProbes
+    _since_ms: int
+
+    def __post_init__(self) -> None:
+        self.counters = ClusterCounters(self._waiters.by_task, self._member_list)
+        self._needed_tasks = NeededTasks(self._member_list)
 
     def count(self, call: CountJobs, now_ms: int) -> JobCounts:
         statuses = self._queues.statuses(now_ms, self._reported.unreported())

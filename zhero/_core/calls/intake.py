@@ -112,6 +112,7 @@ class Admitted:
     waited_ms: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class Intake:
     """The queue between the callers and the own shard. Each record is a `Put` entry and has a serial number.
 
@@ -123,29 +124,18 @@ class Intake:
         stored_serial: The serial number up to which the records are no longer needed, because the journal has them.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        detector: FailureDetector,
-        shards: LocalShards,
-        readiness: Readiness,
-        waiters: Waiters,
-        journal: JournalWriter,
-        profile: Profile,
-        limits: Limits,
-        effects: EffectBuffer,
-        admission: Admission,
-    ) -> None:
-        self._member_list = member_list
-        self._detector = detector
-        self._shards = shards
-        self._readiness = readiness
-        self._waiters = waiters
-        self._journal = journal
-        self._profile = profile
-        self._limits = limits
-        self._effects = effects
-        self._admission = admission
+    _member_list: MemberList
+    _detector: FailureDetector
+    _shards: LocalShards
+    _readiness: Readiness
+    _waiters: Waiters
+    _journal: JournalWriter
+    _profile: Profile
+    _limits: Limits
+    _effects: EffectBuffer
+    _admission: Admission
+
+    def __post_init__(self) -> None:
         self.is_enabled = False
         self.grant: Grant | None = None
         self.waiting: deque[Admitted] = deque()

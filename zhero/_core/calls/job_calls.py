@@ -1,6 +1,6 @@
 """The handlers of calls about a single job: cancel, wake, wait for the result, save a checkpoint, retry, discard."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from zhero._model.rules.codec import Codec
@@ -115,36 +115,22 @@ def _begins_new_record(record: JobRecord, call: SaveCheckpoint) -> bool:
     return not record.checkpoint and call.state.startswith(STEP_RECORD_PREFIX)
 
 
+@dataclass(eq=False, repr=False)
 class JobCalls:
     """The handlers of calls about a single job. The calls are carried out on the job's primary."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        start_gate: StartGate,
-        scheduler: Scheduler,
-        waiters: Waiters,
-        watches: Watches,
-        loss_detection: LossDetection,
-        codec: Codec,
-        limits: Limits,
-        effects: EffectBuffer,
-        routing: Routing,
-        replies: Replies,
-    ) -> None:
-        self._member_list = member_list
-        self._start_gate = start_gate
-        self._scheduler = scheduler
-        self._loss_detection = loss_detection
-        self._codec = codec
-        self._limits = limits
-        self._effects = effects
-        self._shards = shards
-        self._waiters = waiters
-        self._watches = watches
-        self._routing = routing
-        self._replies = replies
+    _member_list: MemberList
+    _shards: LocalShards
+    _start_gate: StartGate
+    _scheduler: Scheduler
+    _waiters: Waiters
+    _watches: Watches
+    _loss_detection: LossDetection
+    _codec: Codec
+    _limits: Limits
+    _effects: EffectBuffer
+    _routing: Routing
+    _replies: Replies
 
     def route(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Pass a call about one job to the job's primary, which may be this node."""

@@ -1,7 +1,7 @@
 """The second step of a routed call, on the member that is the owner or the job's primary."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from zhero._model.schema.effects import Caller, PeerCaller
@@ -59,54 +59,42 @@ def _has_custom_id_of(log: ShardLog, job: JobId, first: JobId) -> bool:
     return record is not None and keyed_id(record.header.task, record.header.key) == first
 
 
+@dataclass(eq=False, repr=False)
 class LocalCalls:
     """Decides whether this node is responsible for a call, and if so, passes the call to its handler."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        readiness: Readiness,
-        scheduler: Scheduler,
-        ownership: Ownership,
-        effects: EffectBuffer,
-        handlers: CallHandlers,
-        reported: ReportedShards,
-        absence: Absence,
-        transfers: Transfers,
-        replies: Replies,
-        advance_courier: Callable[[int], object],
-    ) -> None:
-        self._advance_courier = advance_courier
-        self._member_list = member_list
-        self._shards = shards
-        self._readiness = readiness
-        self._scheduler = scheduler
-        self._ownership = ownership
-        self._effects = effects
-        self._handlers = handlers
-        self._reported = reported
-        self._absence = absence
-        self._transfers = transfers
-        self._replies = replies
+    _member_list: MemberList
+    _shards: LocalShards
+    _readiness: Readiness
+    _scheduler: Scheduler
+    _ownership: Ownership
+    _effects: EffectBuffer
+    _handlers: CallHandlers
+    _reported: ReportedShards
+    _absence: Absence
+    _transfers: Transfers
+    _replies: Replies
+    _advance_courier: Callable[[int], object]
+
+    def __post_init__(self) -> None:
         self._by_type: dict[type[Any], Callable[[Caller, Any, int], None]] = {
-            Enqueue: handlers.enqueues.enqueue_at_owner,
-            ChangeSchedule: handlers.dynamic_schedules.handle_at_owner,
-            CancelJob: handlers.jobs.cancel,
-            WakeJob: handlers.jobs.wake,
-            RescheduleJob: handlers.jobs.reschedule,
-            RetryFailedJob: handlers.jobs.retry,
-            DiscardFailedJob: handlers.jobs.discard,
-            AwaitResult: handlers.jobs.await_result,
-            SaveCheckpoint: handlers.jobs.save,
+            Enqueue: self._handlers.enqueues.enqueue_at_owner,
+            ChangeSchedule: self._handlers.dynamic_schedules.handle_at_owner,
+            CancelJob: self._handlers.jobs.cancel,
+            WakeJob: self._handlers.jobs.wake,
+            RescheduleJob: self._handlers.jobs.reschedule,
+            RetryFailedJob: self._handlers.jobs.retry,
+            DiscardFailedJob: self._handlers.jobs.discard,
+            AwaitResult: self._handlers.jobs.await_result,
+            SaveCheckpoint: self._handlers.jobs.save,
             SendMail: self._send_mail,
-            ReadMail: handlers.mail.read,
-            TendChildren: handlers.children.tend,
+            ReadMail: self._handlers.mail.read,
+            TendChildren: self._handlers.children.tend,
             AreIdsUnused: self._check_ids,
-            StopTask: handlers.schedules.stop_task,
-            StartTask: handlers.schedules.start_task,
-            PauseJobs: handlers.cluster.resume_limits,
-            **dict.fromkeys(RESTORE_CALLS, handlers.restores.handle),
+            StopTask: self._handlers.schedules.stop_task,
+            StartTask: self._handlers.schedules.start_task,
+            PauseJobs: self._handlers.cluster.resume_limits,
+            **dict.fromkeys(RESTORE_CALLS, self._handlers.restores.handle),
         }
 
     def handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:

@@ -1,7 +1,7 @@
 """This node's answers to the queries that find a job or list jobs."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.codec import Codec
 from zhero._model.schema.ids import JobId, keyed_id
@@ -26,6 +26,7 @@ from .selection import Selection
 from .wait_reasons import WaitExplainer
 
 
+@dataclass(eq=False, repr=False)
 class JobLookup:
     """Finds and lists the jobs that this node reports.
 
@@ -33,27 +34,15 @@ class JobLookup:
         new_explainer: Creates the object that explains, for one answer, why jobs wait.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        scheduler: Scheduler,
-        ownership: Ownership,
-        codec: Codec,
-        limits: Limits,
-        reported: ReportedShards,
-        new_explainer: Callable[[], WaitExplainer],
-        probes: RuntimeProbes,
-    ) -> None:
-        self._scheduler = scheduler
-        self._ownership = ownership
-        self._codec = codec
-        self._limits = limits
-        self._member_list = member_list
-        self._shards = shards
-        self._reported = reported
-        self._new_explainer = new_explainer
-        self._probes = probes
+    _member_list: MemberList
+    _shards: LocalShards
+    _scheduler: Scheduler
+    _ownership: Ownership
+    _codec: Codec
+    _limits: Limits
+    _reported: ReportedShards
+    _new_explainer: Callable[[], WaitExplainer]
+    _probes: RuntimeProbes
 
     def find(self, call: FindJob, now_ms: int) -> JobList | Refused:
         """Look up a job by its id or its custom id."""

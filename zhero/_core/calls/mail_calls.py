@@ -1,7 +1,7 @@
 """The handlers of the calls that add letters to a mailbox, and of those with which a run reads them."""
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.child_outcomes import outcome_for_parent
 from zhero._model.rules.codec import Codec
@@ -31,6 +31,7 @@ PAGE_BYTES = 128 * 1024
 """The approximate size of the letters in one `MailPage`."""
 
 
+@dataclass(eq=False, repr=False)
 class MailCalls:
     """The calls about a mailbox. They are carried out on the job's primary.
 
@@ -39,23 +40,15 @@ class MailCalls:
         unfollowed: The parents with forwarded links, whose children may not know them. The courier reads this table.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        codec: Codec,
-        limits: Limits,
-        effects: EffectBuffer,
-        admission: Admission,
-        replies: Replies,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._codec = codec
-        self._limits = limits
-        self._effects = effects
-        self._admission = admission
-        self._replies = replies
+    _member_list: MemberList
+    _shards: LocalShards
+    _codec: Codec
+    _limits: Limits
+    _effects: EffectBuffer
+    _admission: Admission
+    _replies: Replies
+
+    def __post_init__(self) -> None:
         self.readers: dict[JobId, dict[Caller, ReadMail]] = {}
         self.unfollowed: dict[JobId, None] = {}
 

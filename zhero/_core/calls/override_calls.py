@@ -1,7 +1,7 @@
 """The handlers of the calls that set, reset and list the overrides of limits."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.overrides import own_limit_name, split_name, supports_rate, with_override
 from zhero._model.rules.validation import LIMIT_NAME_MAX, is_valid_override
@@ -24,6 +24,7 @@ from .replies import Replies
 from .wait_reasons import WaitExplainer
 
 
+@dataclass(eq=False, repr=False)
 class OverrideCalls:
     """Handles `SetLimit` on the member that receives it, and `ListOverrides` together with the owner.
 
@@ -31,26 +32,17 @@ class OverrideCalls:
         new_explainer: Creates the object that counts the waiting jobs for one answer.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        ownership: Ownership,
-        upkeep: OverrideUpkeep,
-        cluster_calls: ClusterCalls,
-        replies: Replies,
-        effects: EffectBuffer,
-        new_explainer: Callable[[], WaitExplainer],
-    ) -> None:
-        self._member_list = member_list
-        self._table = member_list.overrides
-        self._shards = shards
-        self._ownership = ownership
-        self._upkeep = upkeep
-        self._cluster_calls = cluster_calls
-        self._replies = replies
-        self._effects = effects
-        self._new_explainer = new_explainer
+    _member_list: MemberList
+    _shards: LocalShards
+    _ownership: Ownership
+    _upkeep: OverrideUpkeep
+    _cluster_calls: ClusterCalls
+    _replies: Replies
+    _effects: EffectBuffer
+    _new_explainer: Callable[[], WaitExplainer]
+
+    def __post_init__(self) -> None:
+        self._table = self._member_list.overrides
 
     # --- changing -----------------------------------------------------------------------------------------------------
 

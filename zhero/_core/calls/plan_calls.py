@@ -1,5 +1,7 @@
 """The owner's handlers of the calls that create, change and remove dynamic schedules."""
 
+from dataclasses import dataclass
+
 from zhero._model.rules.releases import Feature
 from zhero._model.rules.tags import check_tags
 from zhero._model.schema.effects import Caller
@@ -27,35 +29,23 @@ _INVALID = Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid sc
 _NO_SPACE = (Refusal.QUEUE_FULL, Refusal.DISK_FULL)
 
 
+@dataclass(eq=False, repr=False)
 class DynamicScheduleCalls:
     """The handlers of `ChangeSchedule` calls, which create, change and remove dynamic schedules.
 
     Each call reads and replaces the record in one step, so concurrent calls cannot create two copies of a schedule.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        majority: Majority,
-        shards: LocalShards,
-        readiness: Readiness,
-        scheduler: DynamicScheduler,
-        ownership: Ownership,
-        limits: Limits,
-        admission: Admission,
-        routing: Routing,
-        replies: Replies,
-    ) -> None:
-        self._member_list = member_list
-        self._majority = majority
-        self._shards = shards
-        self._readiness = readiness
-        self._ownership = ownership
-        self._limits = limits
-        self._scheduler = scheduler
-        self._admission = admission
-        self._routing = routing
-        self._replies = replies
+    _member_list: MemberList
+    _majority: Majority
+    _shards: LocalShards
+    _readiness: Readiness
+    _scheduler: DynamicScheduler
+    _ownership: Ownership
+    _limits: Limits
+    _admission: Admission
+    _routing: Routing
+    _replies: Replies
 
     def route(self, caller: Caller, call: ChangeSchedule, now_ms: int) -> None:
         """Send a valid call to the owner."""

@@ -1,5 +1,7 @@
 """The copies of shards whose jobs this node reports when it answers a query."""
 
+from dataclasses import dataclass
+
 from zhero._model.schema.ids import JobId
 
 from ..dispatch.shard_moves import ShardMoves
@@ -14,28 +16,18 @@ from ..replication.roles import BackupRole, Role
 from ..shard.shard import Shard
 
 
+@dataclass(eq=False, repr=False)
 class ReportedShards:
     """Sorts this node's shards and replicas by whether it, or another member, answers for their jobs."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        replicas: Replicas,
-        moves: ShardMoves,
-        ownership: Ownership,
-        placement: Placement,
-        imports: ReplicaImports,
-        takeover: Takeover,
-    ) -> None:
-        self._replicas = replicas
-        self._moves = moves
-        self._ownership = ownership
-        self._placement = placement
-        self._imports = imports
-        self._takeover = takeover
-        self._member_list = member_list
-        self._shards = shards
+    _member_list: MemberList
+    _shards: LocalShards
+    _replicas: Replicas
+    _moves: ShardMoves
+    _ownership: Ownership
+    _placement: Placement
+    _imports: ReplicaImports
+    _takeover: Takeover
 
     def for_queries(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.

@@ -10,7 +10,7 @@ becomes the owner therefore finishes step 3, without the caller.
 """
 
 from collections import Counter
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.codec import Codec
 from zhero._model.rules.validation import is_valid_restore_part
@@ -54,32 +54,22 @@ The oldest is forgotten first.
 """
 
 
+@dataclass(eq=False, repr=False)
 class Restores:
     """Handles the calls of a restore on the owner, and adds the committed parts to the delayed shard."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        unique: UniqueUpkeep,
-        imports: ReplicaImports,
-        codec: Codec,
-        effects: EffectBuffer,
-        admission: Admission,
-        replies: Replies,
-        task_tables: TaskTables,
-        overrides: OverrideUpkeep,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._unique = unique
-        self._imports = imports
-        self._codec = codec
-        self._effects = effects
-        self._admission = admission
-        self._replies = replies
-        self._task_tables = task_tables
-        self._overrides = overrides
+    _member_list: MemberList
+    _shards: LocalShards
+    _unique: UniqueUpkeep
+    _imports: ReplicaImports
+    _codec: Codec
+    _effects: EffectBuffer
+    _admission: Admission
+    _replies: Replies
+    _task_tables: TaskTables
+    _overrides: OverrideUpkeep
+
+    def __post_init__(self) -> None:
         self._next_at_ms = 0
         self._merged_counts = Counter[JobId]()  # by export
         self._replaced_counts = Counter[JobId]()

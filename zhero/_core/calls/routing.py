@@ -13,6 +13,7 @@ Each waiting caller has one pending request.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable
 from dataclasses import field, replace
@@ -124,6 +125,7 @@ def _as_uncertain(refused: Refused, job: JobId) -> Refused:
     return not_accepted(job)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Routing:
     """Forwards each API call to the member that can answer it: the job's primary, or the owner.
 
@@ -133,37 +135,25 @@ class Routing:
         reply: Sends an answer to a caller.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        assignments: Assignments,
-        ownership: Ownership,
-        placement: Placement,
-        limits: Limits,
-        effects: EffectBuffer,
-        absence: Absence,
-        likely_primaries: LikelyPrimaries,
-        try_locally: Callable[[Caller, Call, bool, int], bool],
-        has_job: Callable[[JobId], bool],
-        reply: Callable[[Caller, Answer], None],
-    ) -> None:
-        self._assignments = assignments
-        self._ownership = ownership
-        self._placement = placement
-        self._limits = limits
-        self._member_list = member_list
-        self._effects = effects
-        self._try_locally = try_locally
-        self._has_job = has_job
-        self._reply = reply
+    _member_list: MemberList
+    _assignments: Assignments
+    _ownership: Ownership
+    _placement: Placement
+    _limits: Limits
+    _effects: EffectBuffer
+    _absence: Absence
+    _likely: LikelyPrimaries
+    _try_locally: Callable[[Caller, Call, bool, int], bool]
+    _has_job: Callable[[JobId], bool]
+    _reply: Callable[[Caller, Answer], None]
+
+    def __post_init__(self) -> None:
         self._ref = FIRST_REF
         self._call_numbers = count()  # Several calls can share a millisecond.
         self._requests: dict[int, _PendingRequest] = {}
         # Thousands of callers can wait for results, so no step of the engine may examine all requests.
         self._timed: dict[int, _PendingRequest] = {}  # those that `process_pending` must examine
         self._refs_by_caller: dict[Caller, list[int]] = {}
-        self._absence = absence
-        self._likely = likely_primaries
         self._local_attempt: _PendingRequest | None = None
         self._cancelled: deque[tuple[int, JobId]] = deque(maxlen=CANCELLED_MAX_COUNT)  # with the wall clock time
 

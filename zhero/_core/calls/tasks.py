@@ -17,7 +17,7 @@ Each problem is reported once. It is reported again only if it comes back, or if
 """
 
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.codec import Codec
 from zhero._model.rules.policies import Policies, TaskPolicy
@@ -45,35 +45,25 @@ REMIND_MS = 3600 * 1000
 """The interval between reminders that a task is still paused, in case an operator forgot to resume the task."""
 
 
+@dataclass(eq=False, repr=False)
 class TaskTables:
     """Keeps this node up to date when task definitions or pause rules change in the cluster.
 
     This class also reports tasks that no member defines, and tasks that members define differently.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        membership: Membership,
-        shards: LocalShards,
-        scheduler: Scheduler,
-        ownership: Ownership,
-        codec: Codec,
-        effects: EffectBuffer,
-        admission: Admission,
-        inspection: Inspection,
-        overrides: OverrideUpkeep,
-    ) -> None:
-        self._membership = membership
-        self._shards = shards
-        self._scheduler = scheduler
-        self._ownership = ownership
-        self._codec = codec
-        self._member_list = member_list
-        self._admission = admission
-        self._inspection = inspection
-        self._overrides = overrides
-        self._effects = effects
+    _member_list: MemberList
+    _membership: Membership
+    _shards: LocalShards
+    _scheduler: Scheduler
+    _ownership: Ownership
+    _codec: Codec
+    _effects: EffectBuffer
+    _admission: Admission
+    _inspection: Inspection
+    _overrides: OverrideUpkeep
+
+    def __post_init__(self) -> None:
         self._mixed: set[str] = set()
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()

@@ -16,6 +16,7 @@ both shards recognize the jobs afterwards.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -73,6 +74,7 @@ class _Batch:
     is_sent: bool = False
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Transfers:
     """Sends this node's misplaced jobs to the owner, and imports the jobs of other nodes if this node is the owner.
 
@@ -80,25 +82,16 @@ class Transfers:
         reroute: Redirects a caller that waits for a job to the job's new primary.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        waiters: Waiters,
-        ownership: Ownership,
-        placement: Placement,
-        awaited_journals: AwaitedJournals,
-        effects: EffectBuffer,
-        reroute: Callable[[Caller, JobId, bool, int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._waiters = waiters
-        self._ownership = ownership
-        self._placement = placement
-        self._awaited_journals = awaited_journals
-        self._effects = effects
-        self._shards = shards
-        self._reroute = reroute
+    _member_list: MemberList
+    _shards: LocalShards
+    _waiters: Waiters
+    _ownership: Ownership
+    _placement: Placement
+    _awaited_journals: AwaitedJournals
+    _effects: EffectBuffer
+    _reroute: Callable[[Caller, JobId, bool, int], None]
+
+    def __post_init__(self) -> None:
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)

@@ -8,7 +8,7 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 """
 
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import NamedTuple
 
@@ -125,25 +125,26 @@ def deduplicate(
     return batch.result
 
 
+@dataclass(eq=False, repr=False)
 class _Batch:
     """The new jobs of one enqueue call. Each is compared with the shard, and with the call's earlier jobs."""
 
-    def __init__(
-        self, shard: Shard, header: Header, rule: UniqueRule, call: Enqueue, now_ms: int, wall_offset_ms: int
-    ) -> None:
-        if rule.per_ms > header.result_ttl_ms:
-            header = replace(header, result_ttl_ms=rule.per_ms)
-        shape = shape_of(call.task, shard.queue.policies)
-        hashed = rule_hash(rule, shape) if call.unique is None else CALLERS_RULE
-        self.result = Deduplication(header, rule, hashed, [], {}, {}, [])
-        self._shard = shard
-        self._rule = rule
-        self._call = call
-        self._now_ms = now_ms
-        self._wall_offset_ms = wall_offset_ms
+    _shard: Shard
+    _header: Header
+    _rule: UniqueRule
+    _call: Enqueue
+    _now_ms: int
+    _wall_offset_ms: int
+
+    def __post_init__(self) -> None:
+        if self._rule.per_ms > self._header.result_ttl_ms:
+            self._header = replace(self._header, result_ttl_ms=self._rule.per_ms)
+        shape = shape_of(self._call.task, self._shard.queue.policies)
+        hashed = rule_hash(self._rule, shape) if self._call.unique is None else CALLERS_RULE
+        self.result = Deduplication(self._header, self._rule, hashed, [], {}, {}, [])
         self._by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
         # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
-        self._is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
+        self._is_expired = is_void(JobRecord(NO_JOB, self._header, b"", self._now_ms, JobState.READY), self._now_ms)
 
     def add(self, job: JobId, params: bytes, key: bytes) -> JobId | Refused:
         """Record the changes that a requested job causes, and return the id that the caller gets for it."""

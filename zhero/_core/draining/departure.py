@@ -1,5 +1,7 @@
 """The last step of a graceful shutdown, in which the node closes its journal and leaves the cluster."""
 
+from dataclasses import dataclass
+
 from zhero._model.schema.entries import Orphaned
 from zhero._model.schema.events import JobsLeftBehind
 from zhero._model.schema.ids import NodeId
@@ -25,44 +27,26 @@ from .losses import LossCounter
 from .remaining_jobs import RemainingJobs
 
 
+@dataclass(eq=False, repr=False)
 class Departure:
     """Leaves the cluster, and stores what the next start of this node needs."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        membership: Membership,
-        departures: Departures,
-        shards: LocalShards,
-        replicas: Replicas,
-        replication: Replicator,
-        worker: LocalWorker,
-        sender: AssignmentSender,
-        finished: FinishedJobs,
-        placement: Placement,
-        journal: JournalWriter,
-        effects: EffectBuffer,
-        calls: Calls,
-        transfers: Transfers,
-        jobs: RemainingJobs,
-        losses: LossCounter,
-    ) -> None:
-        self._member_list = member_list
-        self._membership = membership
-        self._departures = departures
-        self._shards = shards
-        self._replicas = replicas
-        self._replication = replication
-        self._worker = worker
-        self._sender = sender
-        self._finished = finished
-        self._placement = placement
-        self._journal = journal
-        self._effects = effects
-        self._calls = calls
-        self._transfers = transfers
-        self._jobs = jobs
-        self._losses = losses
+    _member_list: MemberList
+    _membership: Membership
+    _departures: Departures
+    _shards: LocalShards
+    _replicas: Replicas
+    _replication: Replicator
+    _worker: LocalWorker
+    _sender: AssignmentSender
+    _finished: FinishedJobs
+    _placement: Placement
+    _journal: JournalWriter
+    _effects: EffectBuffer
+    _calls: Calls
+    _transfers: Transfers
+    _jobs: RemainingJobs
+    _losses: LossCounter
 
     def record_intention(self) -> None:
         """Journal an empty final report, so that a kill during the shutdown does not count against the running jobs."""

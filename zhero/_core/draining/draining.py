@@ -1,6 +1,6 @@
 """The steps of a graceful shutdown. The package's docstring describes its rules."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.effects import Caller
 from zhero._model.schema.events import AwaitingSuccessor, DrainExtended
@@ -33,6 +33,7 @@ from .remaining_jobs import RemainingJobs
 from .successors import Successors
 
 
+@dataclass(eq=False, repr=False)
 class Draining:
     """The graceful shutdown of this node.
 
@@ -40,49 +41,28 @@ class Draining:
         reason_to_stay: Why the latest call of `process_pending` has not ended the shutdown, or None.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        replicas: Replicas,
-        assignments: Assignments,
-        capacity: Capacity,
-        runs: Runs,
-        assignment_checks: AssignmentChecks,
-        placement: Placement,
-        handoffs: Handoffs,
-        journal: JournalWriter,
-        limits: Limits,
-        effects: EffectBuffer,
-        calls: Calls,
-        clients: ClientNotices,
-        deadlines: Deadlines,
-        jobs: RemainingJobs,
-        successors: Successors,
-        reasons: ReasonsToStay,
-        losses: LossCounter,
-        departure: Departure,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._replicas = replicas
-        self._assignments = assignments
-        self._capacity = capacity
-        self._runs = runs
-        self._assignment_checks = assignment_checks
-        self._placement = placement
-        self._handoffs = handoffs
-        self._journal = journal
-        self._limits = limits
-        self._effects = effects
-        self._calls = calls
-        self._clients = clients
-        self._deadlines = deadlines
-        self._jobs = jobs
-        self._successors = successors
-        self._reasons = reasons
-        self._losses = losses
-        self._departure = departure
+    _member_list: MemberList
+    _shards: LocalShards
+    _replicas: Replicas
+    _assignments: Assignments
+    _capacity: Capacity
+    _runs: Runs
+    _assignment_checks: AssignmentChecks
+    _placement: Placement
+    _handoffs: Handoffs
+    _journal: JournalWriter
+    _limits: Limits
+    _effects: EffectBuffer
+    _calls: Calls
+    _clients: ClientNotices
+    _deadlines: Deadlines
+    _jobs: RemainingJobs
+    _successors: Successors
+    _reasons: ReasonsToStay
+    _losses: LossCounter
+    _departure: Departure
+
+    def __post_init__(self) -> None:
         self.reason_to_stay: Stay | None = None
         self._callers: list[Caller] = []
         self._has_reported_wait = self._had_awaited_runs = False

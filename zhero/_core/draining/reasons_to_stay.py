@@ -1,5 +1,6 @@
 """Why a stopping node has not left the cluster yet."""
 
+from dataclasses import dataclass
 from enum import Enum
 
 from zhero._model.schema.limits import FAILED_DISK_PERCENT
@@ -51,47 +52,29 @@ class Stay(Enum):
     THREADS = "jobs that cannot be interrupted are still running, and must not start elsewhere"
 
 
+@dataclass(eq=False, repr=False)
 class ReasonsToStay:
     """Finds the first reason why this node must not leave now. Each method covers one stage of the shutdown.
 
     `Draining` itself knows the last three reasons, which apply while it interrupts the jobs.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        link: Link,
-        shards: LocalShards,
-        replicas: Replicas,
-        assignments: Assignments,
-        capacity: Capacity,
-        ownership: Ownership,
-        placement: Placement,
-        gate: Gate,
-        takeover: Takeover,
-        journal: JournalWriter,
-        calls: Calls,
-        history: HistoryCalls,
-        clients: ClientNotices,
-        deadlines: Deadlines,
-        jobs: RemainingJobs,
-    ) -> None:
-        self._member_list = member_list
-        self._link = link
-        self._shards = shards
-        self._replicas = replicas
-        self._assignments = assignments
-        self._capacity = capacity
-        self._ownership = ownership
-        self._placement = placement
-        self._gate = gate
-        self._takeover = takeover
-        self._journal = journal
-        self._calls = calls
-        self._history = history
-        self._clients = clients
-        self._deadlines = deadlines
-        self._jobs = jobs
+    _member_list: MemberList
+    _link: Link
+    _shards: LocalShards
+    _replicas: Replicas
+    _assignments: Assignments
+    _capacity: Capacity
+    _ownership: Ownership
+    _placement: Placement
+    _gate: Gate
+    _takeover: Takeover
+    _journal: JournalWriter
+    _calls: Calls
+    _history: HistoryCalls
+    _clients: ClientNotices
+    _deadlines: Deadlines
+    _jobs: RemainingJobs
 
     def unfinished_work(self) -> Stay | None:
         """Return what this node must finish before the deadline, whether or not it has a successor."""

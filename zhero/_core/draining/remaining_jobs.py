@@ -1,5 +1,7 @@
 """Whether a stopping node starts its ready jobs, or leaves them to another node or to its next start."""
 
+from dataclasses import dataclass
+
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.waits import Blocker
 
@@ -11,6 +13,7 @@ from ..replication.readiness import Readiness
 from .deadlines import Deadlines
 
 
+@dataclass(eq=False, repr=False)
 class RemainingJobs:
     """Decides about the jobs that have not started when the shutdown begins.
 
@@ -18,23 +21,15 @@ class RemainingJobs:
         has_awaiting_runs: Whether a running job is waiting for another job's result.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        readiness: Readiness,
-        handoffs: Handoffs,
-        journal: JournalWriter,
-        limits: Limits,
-        deadlines: Deadlines,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._readiness = readiness
-        self._handoffs = handoffs
-        self._journal = journal
-        self._limits = limits
-        self._deadlines = deadlines
+    _member_list: MemberList
+    _shards: LocalShards
+    _readiness: Readiness
+    _handoffs: Handoffs
+    _journal: JournalWriter
+    _limits: Limits
+    _deadlines: Deadlines
+
+    def __post_init__(self) -> None:
         self.has_awaiting_runs = False
 
     def starts_jobs(self, successor: Member | None) -> bool:

@@ -1,5 +1,7 @@
 """The members to which a stopping node hands its shards off."""
 
+from dataclasses import dataclass
+
 from zhero._model.schema.limits import FAILED_DISK_PERCENT, FULL_PERCENT, Limits
 from zhero._model.schema.members import Incarnation
 
@@ -13,28 +15,18 @@ from .deadlines import Deadlines
 from .remaining_jobs import RemainingJobs
 
 
+@dataclass(eq=False, repr=False)
 class Successors:
     """Chooses a successor for each shard of this node, and starts the handoffs."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        replication: Replicator,
-        handoffs: Handoffs,
-        journal: JournalWriter,
-        limits: Limits,
-        deadlines: Deadlines,
-        jobs: RemainingJobs,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._replication = replication
-        self._handoffs = handoffs
-        self._journal = journal
-        self._limits = limits
-        self._deadlines = deadlines
-        self._jobs = jobs
+    _member_list: MemberList
+    _shards: LocalShards
+    _replication: Replicator
+    _handoffs: Handoffs
+    _journal: JournalWriter
+    _limits: Limits
+    _deadlines: Deadlines
+    _jobs: RemainingJobs
 
     def choose(self) -> Member | None:
         """Return the member that should receive this node's shards, or None if this node should keep them for now.

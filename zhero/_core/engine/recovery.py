@@ -23,7 +23,7 @@ A failover prefers the replica with the highest index, so an undamaged replica o
 only the damaged journal has are held (see `failover/hold_rules.py`).
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.codec import IdReader
 from zhero._model.schema.entries import (
@@ -79,51 +79,33 @@ from ..shard.transitions import TRANSITIONS
 _BATCH_ENTRIES = (Adopted, Assigned, Done, HoldEnded, Due, Moved, Orphaned, TransferStarted, Unassigned)
 
 
+@dataclass(eq=False, repr=False)
 class Recovery:
     """Restores this node's shards and replicas from its journal after a restart.
 
     The memory use of this component is proportional to the number of shards in the journal.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        founding: Founding,
-        departures: Departures,
-        majority: Majority,
-        shards: LocalShards,
-        replicas: Replicas,
-        ownership: Ownership,
-        gate: Gate,
-        rejoin: Rejoin,
-        responder: QueryResponder,
-        takeover: Takeover,
-        awaited_journals: AwaitedJournals,
-        journal: JournalWriter,
-        limits: Limits,
-        effects: EffectBuffer,
-        absence: Absence,
-        intake: Intake,
-        id_reader: IdReader | None,
-    ) -> None:
-        self._departures = departures
-        self._majority = majority
-        self._replicas = replicas
-        self._ownership = ownership
-        self._gate = gate
-        self._responder = responder
-        self._takeover = takeover
-        self._awaited_journals = awaited_journals
-        self._journal = journal
-        self._limits = limits
-        self._effects = effects
-        self._founding = founding
-        self._rejoin = rejoin
-        self._member_list = member_list
-        self._shards = shards
-        self._absence = absence
-        self._intake = intake
-        self._id_reader = id_reader
+    _member_list: MemberList
+    _founding: Founding
+    _departures: Departures
+    _majority: Majority
+    _shards: LocalShards
+    _replicas: Replicas
+    _ownership: Ownership
+    _gate: Gate
+    _rejoin: Rejoin
+    _responder: QueryResponder
+    _takeover: Takeover
+    _awaited_journals: AwaitedJournals
+    _journal: JournalWriter
+    _limits: Limits
+    _effects: EffectBuffer
+    _absence: Absence
+    _intake: Intake
+    _id_reader: IdReader | None
+
+    def __post_init__(self) -> None:
         self._former_peers: dict[NodeId, int] = {}  # The other members when this node stopped, and their boot times.
         self._was_final = False
         self._joined_at_ms: int | None = None

@@ -11,6 +11,7 @@ The successor accepts either the whole shard or nothing. It merges a large shard
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Container, Iterable, Iterator, Set
 from dataclasses import field
 from functools import partial
@@ -150,25 +151,19 @@ class _Offer:
         return ShardMerge(target, shard_id, included, self.members.has_process, common, ids)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Offers:
     """The component that accepts or refuses the shards that other primaries hand off to this node."""
 
-    def __init__(
-        self,
-        context: FailoverContext,
-        queries: RecoveryQueries,
-        takeover: Takeover,
-        imports: ReplicaImports,
-        handoffs: Handoffs,
-        ownership: Ownership,
-    ) -> None:
-        self._context = context
-        self._members = context.members
-        self._queries = queries
-        self._takeover = takeover
-        self._imports = imports
-        self._handoffs = handoffs
-        self._ownership = ownership
+    _context: FailoverContext
+    _queries: RecoveryQueries
+    _takeover: Takeover
+    _imports: ReplicaImports
+    _handoffs: Handoffs
+    _ownership: Ownership
+
+    def __post_init__(self) -> None:
+        self._members = self._context.members
         self.pending: dict[ShardId, _Offer] = {}
         self._unconfirmed: dict[ShardId, Incarnation] = {}  # The accepted shards whose senders do not know that yet.
         self.check_at_ms: int | None = None

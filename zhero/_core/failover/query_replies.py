@@ -1,6 +1,7 @@
 """Replies to the recovery queries of other nodes (see `recovery_query.py`)."""
 
 from collections.abc import Container
+from dataclasses import dataclass
 
 from zhero._model.schema.copies import CopyInfo
 from zhero._model.schema.ids import NodeId
@@ -20,6 +21,7 @@ from .takeover import Takeover
 from .transferred import compare_transfers
 
 
+@dataclass(eq=False, repr=False)
 class QueryResponder:
     """The component that reports which jobs of a shard this node holds, and what it knows about the shard's primary.
 
@@ -29,22 +31,15 @@ class QueryResponder:
         deferred: The queries that cannot be answered yet, by sender and shard.
     """
 
-    def __init__(
-        self,
-        context: FailoverContext,
-        takeover: Takeover,
-        imports: ReplicaImports,
-        rejoin: Rejoin,
-        gate: Gate,
-        stall: Stall,
-    ) -> None:
-        self._context = context
-        self._members = context.members
-        self._takeover = takeover
-        self._imports = imports
-        self._rejoin = rejoin
-        self._gate = gate
-        self._stall = stall
+    _context: FailoverContext
+    _takeover: Takeover
+    _imports: ReplicaImports
+    _rejoin: Rejoin
+    _gate: Gate
+    _stall: Stall
+
+    def __post_init__(self) -> None:
+        self._members = self._context.members
         self.is_awaited = False
         self.former_peers: Container[NodeId] = ()
         self.deferred: dict[tuple[Incarnation, ShardId], QueryAssignments] = {}

@@ -17,7 +17,7 @@ Every change is appended to the target's log, so the target's backups apply the 
 """
 
 from collections.abc import Callable, Container
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.entries import Adopted, Done, Imported, Orphaned, Replaced, Revived, StepCompleted
 from zhero._model.schema.ids import JobId
@@ -90,19 +90,19 @@ def merge(
     return steps.import_new_jobs(finished, progress)
 
 
+@dataclass(eq=False, repr=False)
 class _ChunkMerge:
     """The steps of `merge`, and what the origins in the chunk have shown about its jobs."""
 
-    def __init__(
-        self, log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, is_member: IsMember, spared: Container[JobId]
-    ) -> None:
-        self._log = log
-        self._shard = log.shard
-        self._chunk = chunk
-        self._source = source
-        self._now_ms = now_ms
-        self._is_member = is_member
-        self._spared = spared
+    _log: ShardLog
+    _chunk: Chunk
+    _source: ShardId
+    _now_ms: int
+    _is_member: IsMember
+    _spared: Container[JobId]
+
+    def __post_init__(self) -> None:
+        self._shard = self._log.shard
         self._known: set[JobId] = set()  # The local shard includes the entries that enqueued these jobs of the chunk.
         self._finished_here: set[JobId] = set()  # The known jobs that the local shard no longer has.
         self._earlier: set[JobId] = set()  # The known jobs whose ids now belong to later local jobs.

@@ -8,6 +8,7 @@ stops the shard until every newer copy has been merged.
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from zhero._model.schema.ids import NodeId
 from zhero._model.schema.members import Incarnation
@@ -28,6 +29,7 @@ from .replica_import import ReplicaImports
 from .workers import adopt_query_result, apply_final_report, requeue_orphans, requeue_unreceived
 
 
+@dataclass(eq=False, repr=False)
 class Rejoin:
     """The component that resumes or hands off each shard whose role is VERIFYING.
 
@@ -35,26 +37,18 @@ class Rejoin:
         on_resumed: Called with each shard that this node serves again, under its new id.
     """
 
-    def __init__(
-        self,
-        context: FailoverContext,
-        queries: RecoveryQueries,
-        imports: ReplicaImports,
-        handoffs: Handoffs,
-        ownership: Ownership,
-        gate: Gate,
-        on_resumed: Callable[[ShardLog, int], None],
-    ) -> None:
-        self._context = context
-        self._members = context.members
-        self._majority = context.majority
-        self._shards = context.shards
-        self._queries = queries
-        self._imports = imports
-        self._handoffs = handoffs
-        self._ownership = ownership
-        self._gate = gate
-        self._on_resumed = on_resumed
+    _context: FailoverContext
+    _queries: RecoveryQueries
+    _imports: ReplicaImports
+    _handoffs: Handoffs
+    _ownership: Ownership
+    _gate: Gate
+    _on_resumed: Callable[[ShardLog, int], None]
+
+    def __post_init__(self) -> None:
+        self._members = self._context.members
+        self._majority = self._context.majority
+        self._shards = self._context.shards
         self._former_peers: Mapping[NodeId, int] = {}
         self._was_final = False
 

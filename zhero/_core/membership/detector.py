@@ -19,6 +19,7 @@ There is at most one check of each kind per member, plus `RELAYED_CHECKS_MAX_COU
 
 from __future__ import annotations
 
+import dataclasses
 from random import Random
 
 from zhero._model.schema.effects import Probe, SendToEndpoint
@@ -109,24 +110,24 @@ class _RelayedCheck:
     expires_at_ms: int
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class FailureDetector:
     """Checks whether silent members are still alive. Also runs such checks when other members request them."""
 
-    def __init__(
-        self, member_list: MemberList, swim: Swim, profile: Profile, effects: EffectBuffer, rng: Random, now_ms: int
-    ) -> None:
-        self._member_list = member_list
-        self._swim = swim
-        self._profile = profile
-        self._effects = effects
-        self._rng = rng
+    _member_list: MemberList
+    _swim: Swim
+    _profile: Profile
+    _effects: EffectBuffer
+    _rng: Random
+    _last_input_at_ms: int
+
+    def __post_init__(self) -> None:
         self._last_ref = 0
         self._ping_checks: dict[Incarnation, _PingCheck] = {}
         self._connect_checks: dict[Incarnation, _ConnectCheck] = {}
         self._probed_at_ms: dict[Incarnation, int] = {}
         self._relayed_checks: dict[int, _RelayedCheck] = {}
-        self._last_input_at_ms = now_ms
-        self._ticked_at_ms = now_ms
+        self._ticked_at_ms = self._last_input_at_ms
 
     # --- pauses of the local process ----------------------------------------------------------------------------------
 

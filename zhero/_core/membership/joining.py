@@ -19,6 +19,7 @@ Three mechanisms make the member lists converge:
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from random import Random
 
 from zhero._model.rules.validation import is_valid_member_update
@@ -61,6 +62,7 @@ SYNC_MS_PER_MEMBER = 20
 """The minimum interval between two exchanges of member lists, in milliseconds per cluster member."""
 
 
+@dataclass(eq=False, repr=False)
 class Joining:
     """Joins this node to a cluster, and admits other nodes.
 
@@ -68,25 +70,17 @@ class Joining:
         on_joined: Called with the current time when this node has become a member.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        swim: Swim,
-        detector: FailureDetector,
-        profile: Profile,
-        effects: EffectBuffer,
-        rng: Random,
-        on_joined: Callable[[int], None],
-        limits: Limits,
-    ) -> None:
-        self._member_list = member_list
-        self._swim = swim
-        self._detector = detector
-        self._profile = profile
-        self._effects = effects
-        self._rng = rng
-        self._on_joined = on_joined
-        self.founding = Founding(limits)
+    _member_list: MemberList
+    _swim: Swim
+    _detector: FailureDetector
+    _profile: Profile
+    _effects: EffectBuffer
+    _rng: Random
+    _on_joined: Callable[[int], None]
+    _limits: Limits
+
+    def __post_init__(self) -> None:
+        self.founding = Founding(self._limits)
         self._seeds: dict[str, None] = {}
         self._contacted_seeds: dict[str, None] = {}  # seeds that were sent a join request
         self._is_searching = False

@@ -23,6 +23,7 @@ This module differs from SWIM in two ways:
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable
 from dataclasses import field, replace
@@ -76,6 +77,7 @@ class _Suspicion:
     confirmers: dict[Incarnation, None] = field(default_factory=dict[Incarnation, None])
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class Swim:
     """Applies and spreads updates about the state of members, including this node.
 
@@ -83,23 +85,16 @@ class Swim:
         on_rejoined: Called with the previous incarnation when this node has rejoined under a new incarnation.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        link: Link,
-        majority: Majority,
-        profile: Profile,
-        effects: EffectBuffer,
-        on_rejoined: Callable[[Incarnation, int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._link = link
-        self._majority = majority
-        self._profile = profile
-        self._effects = effects
-        self._on_rejoined = on_rejoined
+    _member_list: MemberList
+    _link: Link
+    _majority: Majority
+    _profile: Profile
+    _effects: EffectBuffer
+    _on_rejoined: Callable[[Incarnation, int], None]
+
+    def __post_init__(self) -> None:
         self._suspicions: dict[Incarnation, _Suspicion] = {}
-        self._verdicts = Verdicts(member_list, profile, effects)
+        self._verdicts = Verdicts(self._member_list, self._profile, self._effects)
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
         # When each member was last notified that others consider it suspect or dead.
         self._forwarded_at_ms: dict[tuple[Incarnation, MemberState], int] = {}

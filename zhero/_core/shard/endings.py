@@ -1,5 +1,6 @@
 """What remains of a job when it finishes: its result, its failed job, and a notice for the engine."""
 
+from dataclasses import dataclass
 from itertools import repeat
 
 from zhero._model.rules.erasures import labels_at_end
@@ -33,28 +34,20 @@ _NO_GROUP = FinishedBatch([], None, None, [], 0)
 """The batch from which `Endings.finish_jobs` starts. No job fits into it, so it stays empty."""
 
 
+@dataclass(eq=False, repr=False)
 class Endings:
     """Removes finished jobs from the other parts of a shard, and stores their results and failed jobs."""
 
-    def __init__(
-        self,
-        jobs: JobStore,
-        queue: JobQueue,
-        lineage: Lineage,
-        unique: UniqueJobs,
-        steps: StepIndex,
-        schedule_table: ScheduleTable,
-        results: ResultStore,
-        limits: Limits,
-    ) -> None:
-        self._jobs = jobs
-        self._queue = queue
-        self._lineage = lineage
-        self._unique = unique
-        self._steps = steps
-        self._schedule_table = schedule_table
-        self._limits = limits
-        self.results = results
+    _jobs: JobStore
+    _queue: JobQueue
+    _lineage: Lineage
+    _unique: UniqueJobs
+    _steps: StepIndex
+    _schedule_table: ScheduleTable
+    results: ResultStore
+    _limits: Limits
+
+    def __post_init__(self) -> None:
         self.finished: list[FinishedJob | FinishedBatch | InterruptedRun] = []  # since the engine last read this list
         self.failed_runs: dict[str, dict[JobId, int]] = {}  # `JobRecord.schedule` -> its failed jobs -> when each ended
         self.dead_bytes = 0  # total `failed_job_size` of the failed jobs

@@ -12,6 +12,7 @@ A late commit releases many such jobs at once, so their rate limits are checked 
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from zhero._model.rules.releases import Feature, lacking
@@ -39,6 +40,7 @@ from .wait_times import WaitTimes
 from .workers import Workers
 
 
+@dataclass(eq=False, repr=False)
 class AssignmentSender:
     """Appends the assignments that the dispatcher has decided, and sends them when their jobs may start.
 
@@ -50,22 +52,15 @@ class AssignmentSender:
         after_indexes: `AssignJobs.after_index` for the assignments that are sent together with their jobs' entries.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        readiness: Readiness,
-        worker: LocalWorker,
-        workers: Workers,
-        effects: EffectBuffer,
-        flush_entries: Callable[[ShardLog, int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._readiness = readiness
-        self._worker = worker
-        self._workers = workers
-        self._effects = effects
-        self._flush_entries = flush_entries
-        self._time, self._pending_work = member_list.time, effects.pending_work
+    _member_list: MemberList
+    _readiness: Readiness
+    _worker: LocalWorker
+    _workers: Workers
+    _effects: EffectBuffer
+    _flush_entries: Callable[[ShardLog, int], None]
+
+    def __post_init__(self) -> None:
+        self._time, self._pending_work = self._member_list.time, self._effects.pending_work
         self.wait_times = WaitTimes()
         self.unsent: dict[JobId, int] = {}
         self.after_indexes: dict[tuple[WorkerKey, str], int] = {}

@@ -11,6 +11,7 @@ Two shortcuts reduce latency:
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from zhero._model.rules.codec import ReadParam
@@ -36,6 +37,7 @@ from .reruns import Reruns
 from .workers import Workers
 
 
+@dataclass(eq=False, repr=False)
 class Dispatcher:
     """Takes ready jobs from the shards, as far as their limits and the workers' capacity allow.
 
@@ -45,27 +47,20 @@ class Dispatcher:
             argument, such as a limit per customer.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        readiness: Readiness,
-        workers: Workers,
-        sender: AssignmentSender,
-        reruns: Reruns,
-        effects: EffectBuffer,
-        flush_entries: Callable[[ShardLog, int], None],
-        read_param: ReadParam,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._readiness = readiness
-        self._workers = workers
-        self._sender = sender
-        self._reruns = reruns
-        self._flush_entries = flush_entries
-        self._read_param = read_param
-        self._time, self._shutdown, self._pending_work = member_list.time, member_list.shutdown, effects.pending_work
+    _member_list: MemberList
+    _shards: LocalShards
+    _readiness: Readiness
+    _workers: Workers
+    _sender: AssignmentSender
+    _reruns: Reruns
+    _effects: EffectBuffer
+    _flush_entries: Callable[[ShardLog, int], None]
+    _read_param: ReadParam
+
+    def __post_init__(self) -> None:
+        self._time = self._member_list.time
+        self._shutdown = self._member_list.shutdown
+        self._pending_work = self._effects.pending_work
         self._has_redirected = False  # if so, some jobs did not go to the worker for which they were taken
 
     def dispatch_single(self, now_ms: int) -> bool:

@@ -5,6 +5,7 @@ the job, and the components for broadcast jobs and periodic tasks.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from zhero._model.schema.cleanups import is_cleanup, is_routine_cleanup
@@ -26,6 +27,7 @@ from ..workflows.step_results import could_not_start, is_not_kept
 from .fanout import FanOut
 
 
+@dataclass(eq=False, repr=False)
 class FinishedJobs:
     """Notifies other components of the jobs that have finished or left a shard.
 
@@ -33,23 +35,15 @@ class FinishedJobs:
         backups: The number of backups that must have a result before waiting callers receive it.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        waiters: Waiters,
-        fanout: FanOut,
-        scheduler: Scheduler,
-        effects: EffectBuffer,
-        backups: int,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._waiters = waiters
-        self._fanout = fanout
-        self._scheduler = scheduler
-        self._effects = effects
-        self._backups = backups
+    _member_list: MemberList
+    _shards: LocalShards
+    _waiters: Waiters
+    _fanout: FanOut
+    _scheduler: Scheduler
+    _effects: EffectBuffer
+    _backups: int
+
+    def __post_init__(self) -> None:
         self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
         self.record_interruption: Callable[[JobRecord, Interruption, str], None] | None = None
 

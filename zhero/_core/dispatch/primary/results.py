@@ -6,6 +6,7 @@ accepts. That number is recorded even if the reports are ignored. `finished.py` 
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from zhero._model.rules.validation import is_valid_progress
 from zhero._model.schema.entries import CheckpointSaved
@@ -41,28 +42,20 @@ During this time, the new member might still hand this node a shard that contain
 """
 
 
+@dataclass(eq=False, repr=False)
 class ReportRouter:
     """Passes the job results from workers to their shards."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        worker: LocalWorker,
-        dispositions: Dispositions,
-        workers: Workers,
-        checks: AssignmentChecks,
-        waiters: Waiters,
-        effects: EffectBuffer,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._worker = worker
-        self._dispositions = dispositions
-        self._workers = workers
-        self._checks = checks
-        self._waiters = waiters
-        self._effects = effects
+    _member_list: MemberList
+    _shards: LocalShards
+    _worker: LocalWorker
+    _dispositions: Dispositions
+    _workers: Workers
+    _checks: AssignmentChecks
+    _waiters: Waiters
+    _effects: EffectBuffer
+
+    def __post_init__(self) -> None:
         self._early: list[tuple[Incarnation, ShardId, list[RunReport]]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 

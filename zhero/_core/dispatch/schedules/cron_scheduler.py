@@ -17,7 +17,7 @@ An owner without cron support starts no cron runs. It keeps the schedules unchan
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.rules.codec import NextCronTime
 from zhero._model.schema.entries import Entry, ScheduleAdvanced, ScheduleSet
@@ -36,6 +36,7 @@ from ...shard.shard import Shard
 from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar
 
 
+@dataclass(eq=False, repr=False)
 class CronScheduler:
     """Creates the scheduled runs of cron tasks while this node is the owner.
 
@@ -47,26 +48,18 @@ class CronScheduler:
         skipped: The list that receives the job ids of scheduled runs that are skipped.
     """
 
-    def __init__(
-        self,
-        schedules: Callable[[], Mapping[str, ScheduleState]],
-        append: Callable[[Entry], None],
-        shard: Callable[[], Shard],
-        effects: EffectBuffer,
-        last_occurrences: Mapping[str, int],
-        skipped: list[JobId],
-        time: Time,
-        next_cron_time: NextCronTime,
-    ) -> None:
+    _schedules: Callable[[], Mapping[str, ScheduleState]]
+    _append: Callable[[Entry], None]
+    _shard: Callable[[], Shard]
+    _effects: EffectBuffer
+    _last_occurrences: Mapping[str, int]
+    _skipped: list[JobId]
+    _time: Time
+    _next_cron_time: NextCronTime
+
+    def __post_init__(self) -> None:
         self.cluster_name = ""
-        self._schedules = schedules
-        self._append = append
-        self._shard = shard
-        self._effects = effects
-        self._last_occurrences = last_occurrences
-        self._skipped = skipped
-        self._time = time
-        self._calendar = Calendar(time, next_cron_time)
+        self._calendar = Calendar(self._time, self._next_cron_time)
 
     def next_time(self, spec: TaskSpec, schedule: ScheduleState) -> int:
         """Return the time of the cron task's next run, or 0 if there is no next run or this node cannot compute it."""

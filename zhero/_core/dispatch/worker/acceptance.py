@@ -4,7 +4,7 @@ A refused job goes back to its primary. The jobs from a node that is no longer t
 `failover/fencing.py` passes them to `PrimaryChanges.reject_jobs`.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.definitions import name_among
 from zhero._model.schema.ids import JobId
@@ -24,31 +24,22 @@ from .reports import ReportSender
 from .start_gate import StartGate
 
 
+@dataclass(eq=False, repr=False)
 class Acceptance:
     """Starts the assigned jobs, and sends back those that this worker cannot run."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        replicas: Replicas,
-        assignments: Assignments,
-        capacity: Capacity,
-        rejected: RejectedJobs,
-        fences: Fences,
-        reports: ReportSender,
-        start_gate: StartGate,
-        effects: EffectBuffer,
-    ) -> None:
-        self._member_list = member_list
-        self._replicas = replicas
-        self._assignments = assignments
-        self._capacity = capacity
-        self._rejected = rejected
-        self._fences = fences
-        self._reports = reports
-        self._start_gate = start_gate
-        self._effects = effects
-        self._pending_work = effects.pending_work
+    _member_list: MemberList
+    _replicas: Replicas
+    _assignments: Assignments
+    _capacity: Capacity
+    _rejected: RejectedJobs
+    _fences: Fences
+    _reports: ReportSender
+    _start_gate: StartGate
+    _effects: EffectBuffer
+
+    def __post_init__(self) -> None:
+        self._pending_work = self._effects.pending_work
 
     def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
         """Accept and start jobs that this node has assigned to itself from one of its own shards, in one pool."""

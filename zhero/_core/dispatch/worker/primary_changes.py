@@ -1,7 +1,7 @@
 """How this worker keeps its jobs attached to the right primary when shards move, and when members die or rejoin."""
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import LARGE_BYTES
@@ -33,6 +33,7 @@ ASSIGNMENTS_PER_MESSAGE = 500
 """The maximum number of jobs that a worker lists in one message to a new primary."""
 
 
+@dataclass(eq=False, repr=False)
 class PrimaryChanges:
     """Answers the questions of primaries about this worker's jobs, and redirects its reports after a move.
 
@@ -40,32 +41,20 @@ class PrimaryChanges:
         unreported_jobs: Returns the jobs that the executor has started or finished, but not reported yet.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        readiness: Readiness,
-        shards: LocalShards,
-        moves: ShardMoves,
-        assignments: Assignments,
-        capacity: Capacity,
-        rejected: RejectedJobs,
-        fences: Fences,
-        reports: ReportSender,
-        runs: Runs,
-        effects: EffectBuffer,
-    ) -> None:
-        self._member_list = member_list
-        self._readiness = readiness
-        self._shards = shards
-        self._moves = moves
-        self._assignments = assignments
-        self._capacity = capacity
-        self._rejected = rejected
-        self._fences = fences
-        self._reports = reports
-        self._runs = runs
-        self._effects = effects
-        self._pending_work = effects.pending_work
+    _member_list: MemberList
+    _readiness: Readiness
+    _shards: LocalShards
+    _moves: ShardMoves
+    _assignments: Assignments
+    _capacity: Capacity
+    _rejected: RejectedJobs
+    _fences: Fences
+    _reports: ReportSender
+    _runs: Runs
+    _effects: EffectBuffer
+
+    def __post_init__(self) -> None:
+        self._pending_work = self._effects.pending_work
         self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
         self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
 

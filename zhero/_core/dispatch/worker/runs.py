@@ -1,7 +1,7 @@
 """The jobs that this node's executor has: their starts, progress and results, and the requests to stop them."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.members import Incarnation, ShardId
@@ -23,36 +23,26 @@ _Group = tuple[ShardId, str, list[RunReport], list[Run], bool]
 """Consecutive results for one shard and slot pool, their runs that are items, and whether this node has the shard."""
 
 
+@dataclass(eq=False, repr=False)
 class Runs:
     """Applies the executor's reports to the assignments, and passes each report on to the job's primary.
 
     Reports for other nodes are sent. Those for this node's own shards are returned to the caller.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        readiness: Readiness,
-        shards: LocalShards,
-        assignments: Assignments,
-        capacity: Capacity,
-        rejected: RejectedJobs,
-        fences: Fences,
-        reports: ReportSender,
-        start_gate: StartGate,
-        effects: EffectBuffer,
-    ) -> None:
-        self._member_list = member_list
-        self._readiness = readiness
-        self._shards = shards
-        self._assignments = assignments
-        self._capacity = capacity
-        self._rejected = rejected
-        self._fences = fences
-        self._reports = reports
-        self._start_gate = start_gate
-        self._effects = effects
-        self._pending_work = effects.pending_work
+    _member_list: MemberList
+    _readiness: Readiness
+    _shards: LocalShards
+    _assignments: Assignments
+    _capacity: Capacity
+    _rejected: RejectedJobs
+    _fences: Fences
+    _reports: ReportSender
+    _start_gate: StartGate
+    _effects: EffectBuffer
+
+    def __post_init__(self) -> None:
+        self._pending_work = self._effects.pending_work
 
     def handle_started(self, jobs: Sequence[JobId], now_ms: int) -> list[JobId]:
         """Record that the executor has started `jobs`.

@@ -20,7 +20,7 @@ primary can continue from the jobs alone.
 
 from collections import deque
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from zhero._model.rules.codec import ValueCodec
@@ -104,6 +104,7 @@ def _suspend(log: ShardLog, job: JobId) -> None:
     log.append(Replaced(job, log.shard.jobs.record_of(job).params, NEVER_MS))
 
 
+@dataclass(eq=False, repr=False)
 class WorkflowRunner:
     """The component that advances the workflows in this node's shards.
 
@@ -112,23 +113,15 @@ class WorkflowRunner:
         cancel: Cancels an unfinished job.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        waiters: Waiters,
-        limits: Limits,
-        codec: ValueCodec,
-        has_all_jobs: Callable[[], bool],
-        cancel: Callable[[ShardLog, JobId, int], object],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._waiters = waiters
-        self._limits = limits
-        self._codec = codec
-        self._has_all_jobs = has_all_jobs
-        self._cancel = cancel
+    _member_list: MemberList
+    _shards: LocalShards
+    _waiters: Waiters
+    _limits: Limits
+    _codec: ValueCodec
+    _has_all_jobs: Callable[[], bool]
+    _cancel: Callable[[ShardLog, JobId, int], object]
+
+    def __post_init__(self) -> None:
         self._budget = STEPS_PER_ITERATION  # steps that may still be processed in this loop iteration
         self._budget_at_ms = 0  # when the budget was last renewed
         self.resume_at_ms: int | None = None  # when to continue with deferred work; None if there is none
