@@ -60,6 +60,7 @@ from zhero._runtime.executor.context import current
 from zhero._runtime.settings.process_kind import is_test_runner
 from zhero._system.concurrency.stop_signals import watch_stop_signals
 from zhero._system.diagnostics.logger import LOG
+from zhero._system.diagnostics.private_names import warn_of_change
 from zhero._system.errors import (
     JobFailed,
     JobNotFound,
@@ -171,6 +172,8 @@ class _BackgroundJobs:
             earlier = stack.pop_all()
             stack.push_async_exit(self._on_route_exit)
             stack.push_async_exit(earlier)
+        else:
+            warn_of_change(f"FastAPI's {_ROUTE_EXIT_STACK}", "background jobs are enqueued only after the response")
 
     async def __call__(self) -> None:
         """Do nothing. This method exists only so that the object can be passed as `Response(background=...)`."""
@@ -400,6 +403,8 @@ async def _exit_dependencies(request: Request) -> None:
     for key in (_ROUTE_EXIT_STACK, _REQUEST_EXIT_STACK):
         if (stack := request.scope.get(key)) is not None:
             await stack.aclose()
+        else:
+            warn_of_change(f"FastAPI's {key}", "a long response keeps the resources of its dependencies until it ends")
 
 
 async def _event_response(source: Source, request: Request, node: nodes.Node, job_id: str, after: str) -> Response:

@@ -13,6 +13,7 @@ from starlette.background import BackgroundTask
 import zhero
 from tests.support.waiting import until_sync
 from tests.support.web_server import environment, served
+from zhero._system.diagnostics.private_names import warn_of_change
 from zhero.fastapi import BackgroundTasks, Node, lifespan
 
 
@@ -117,10 +118,14 @@ def test_websocket_route_of_a_mounted_application_can_use_the_node(client):
 
 
 @pytest.mark.parametrize(("how", "count"), [("plain", 1), ("response", 1), ("raise", 0)])
-def test_jobs_are_enqueued_even_if_the_internal_cleanup_hook_of_fastapi_is_missing(client, monkeypatch, how, count):
+def test_jobs_are_enqueued_even_if_the_internal_cleanup_hook_of_fastapi_is_missing(
+    client, monkeypatch, caplog, how, count
+):
+    warn_of_change.cache_clear()
     monkeypatch.setattr("zhero.fastapi._ROUTE_EXIT_STACK", "missing")
     client.post(f"/v2/{how}")
     assert len(client.portal.call(client.app.state.zhero.all_jobs)) == count
+    assert "enqueued only after the response" in caplog.text
 
 
 def test_wrapper_around_a_task_is_rejected_because_workers_would_not_call_the_wrapper(client):

@@ -17,6 +17,7 @@ from pydantic import SecretStr
 
 import zhero
 from tests.support.waiting import until_sync
+from zhero._system.diagnostics.private_names import warn_of_change
 from zhero.fastapi import BackgroundTasks, lifespan, router
 from zhero.testing import override_node
 
@@ -95,6 +96,19 @@ def test_suspended_job_has_its_own_state(client: TestClient) -> None:
     job = approve.enqueue_sync()
     expected = {"id": job.id, "state": "suspended", "attempt": 1, "reason": "message", "until": None}
     assert client.get(f"/jobs/{job.id}").json() == expected
+
+
+@pytest.mark.parametrize("key", ["_ROUTE_EXIT_STACK", "_REQUEST_EXIT_STACK"])
+def test_renamed_exit_stack_gives_one_warning(
+    client: TestClient, key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_of_change.cache_clear()
+    path = f"/jobs/{echo.enqueue_sync(1).id}/result"
+    assert client.get(path).status_code == 200
+    assert "does not support" not in caplog.text
+    monkeypatch.setattr(f"zhero.fastapi.{key}", "renamed")
+    assert client.get(path).status_code == client.get(path).status_code == 200
+    assert caplog.text.count("does not support this version of FastAPI's renamed") == 1
 
 
 def test_every_kind_of_result_has_a_response(client: TestClient) -> None:
