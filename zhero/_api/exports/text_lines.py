@@ -12,14 +12,6 @@ from zhero._model.schema.limits import MIB, PAYLOAD_MAX_BYTES
 LINE_MAX_BYTES = 3 * PAYLOAD_MAX_BYTES
 """The longest line of an export. A workflow step can have arguments and a result of the maximum size, in Base64."""
 _GZIP_MARK = b"\x1f\x8b"
-_OTHER_FORMATS = {
-    b"PK\x03\x04": "a ZIP archive: unpack it first",
-    b"\x28\xb5\x2f\xfd": "compressed with zstd: unpack it first",
-    b"\xfd7zXZ": "compressed with xz: unpack it first",
-    b"BZh": "compressed with bzip2: unpack it first",
-    b"SQLite format 3": "an SQLite database: to read a journal, run `zhero export FILE --data-dir DIR`",
-}
-_TAR_MARK, _TAR_OFFSET = b"ustar", 257
 
 
 def text_lines(stream: IO[bytes]) -> Generator[bytes]:
@@ -30,19 +22,16 @@ def text_lines(stream: IO[bytes]) -> Generator[bytes]:
         OSError: The file cannot be read.
     """
     try:
-        with _peekable(stream) as raw, _peekable(gzip.open(raw)) if raw.peek().startswith(_GZIP_MARK) else raw as data:
-            start = data.peek()
-            for mark, description in _OTHER_FORMATS.items():
-                if start.startswith(mark):
-                    raise ValueError(f"the file is {description}")
-            if start.startswith(_TAR_MARK, _TAR_OFFSET):
-                raise ValueError("the file is a tar archive: unpack it first")
+        with (
+            _peekable(stream) as raw,
+            _peekable(gzip.open(raw)) if raw.peek().startswith(_GZIP_MARK) else raw as data,
             # Invalid bytes are kept, so that the error names their line.
-            with io.TextIOWrapper(data, json.detect_encoding(start), "surrogateescape") as text:
-                max_bytes = MIB  # The header is short, so a wrong file is refused without reading much of it.
-                while line := _read_line(text, max_bytes):
-                    yield line
-                    max_bytes = max_bytes if line.isspace() else LINE_MAX_BYTES
+            io.TextIOWrapper(data, json.detect_encoding(data.peek()), "surrogateescape") as text,
+        ):
+            max_bytes = MIB  # The header is short, so a wrong file is refused without reading much of it.
+            while line := _read_line(text, max_bytes):
+                yield line
+                max_bytes = max_bytes if line.isspace() else LINE_MAX_BYTES
     except EOFError, zlib.error, gzip.BadGzipFile:
         raise ValueError("the gzip file is truncated or damaged") from None
     except UnicodeError:
@@ -58,7 +47,10 @@ def _read_line(text: IO[str], max_bytes: int) -> bytes:
     line = io.BytesIO()
     while part := text.readline(MIB):
         if "\0" in part:  # After a crash, a file can end with any number of zeros.
-            raise ValueError("the file has binary data, so it is damaged or not a zhero export")
+            raise ValueError(
+                "the file has binary data, so it is damaged or not a zhero export: unpack an archive first, and read a "
+                "journal with `zhero export FILE --data-dir DIR`"
+            )
         line.write(part.encode(errors="surrogateescape"))
         if line.tell() > max_bytes:
             raise ValueError("the line is too long for a zhero export")
