@@ -25,6 +25,7 @@ import signal
 import subprocess
 import sys
 import time
+import venv
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -53,6 +54,7 @@ INSTALL_PREFIX = "pip install "
 """Commands with this prefix are skipped, because the test environment already has the packages."""
 DEFAULT_PORT = "8000"
 ONE_SESSION = "<!-- The examples on this page run as one session. -->"
+PROGRAMS_FOLDER = Path(sys.executable).parent
 DRIVERS = Path(__file__).parent / "manual"
 
 
@@ -215,8 +217,39 @@ def test_framework_example_works_under_another_server(name: str, tmp_path: Path)
     run_session(section, steps, tmp_path)
 
 
-def run_session(section: Section, steps: list[tuple[str, str]], folder: Path) -> None:
-    shell = Shell(folder, str(free_port()))
+@pytest.mark.release
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_installed_package_runs_the_tutorial(source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Install the working tree as a wheel, or the last commit from a git URL."""
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    environment, project = tmp_path / "venv", tmp_path / "project"
+    project.mkdir()
+    venv.create(environment)
+    python = environment / "bin" / "python"
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    requirement = f"git+{ROOT.as_uri()}"
+    if source == "wheel":
+        subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", tmp_path, ROOT], check=True)
+        (requirement,) = tmp_path.glob("zhero-*.whl")
+    subprocess.run([*pip, "--python", python, "install", requirement], cwd=project, check=True)
+
+    program = "import importlib.metadata as m; print(*m.files('zhero'), sep='\\n')"
+    files = [
+        Path(line) for line in subprocess.check_output([python, "-c", program], cwd=project, text=True).splitlines()
+    ]
+    assert {file.parts[0] for file in files if ".dist-info" not in file.parts[0]} == {"zhero", ".."}  # ../bin/zhero
+    assert not [file for file in files if {"sim", "simulator", "demo"} & {*file.with_suffix("").parts}]
+    static = {file.relative_to(ROOT) for file in (ROOT / "zhero/_dashboard/static").rglob("*") if file.is_file()}
+    assert static
+    assert static <= set(files)
+
+    tutorial = SESSIONS["start-tutorial-tutorial"]
+    run_session(tutorial, [("command -v zhero", str(environment)), *tutorial.steps], project, python.parent)
+
+
+def run_session(section: Section, steps: list[tuple[str, str]], folder: Path, programs: Path = PROGRAMS_FOLDER) -> None:
+    shell = Shell(folder, str(free_port()), programs)
     if DJANGO_FILE in section.files:
         for command in DJANGO_GENERATORS:
             shell.run(command, "")
@@ -237,14 +270,14 @@ def run_session(section: Section, steps: list[tuple[str, str]], folder: Path) ->
 class Shell:
     """A shell that runs the manual's commands in a temporary directory, with servers on a free port."""
 
-    def __init__(self, folder: Path, port: str) -> None:
+    def __init__(self, folder: Path, port: str, programs: Path) -> None:
         self._folder = folder
         self._port = port
         self._last_id = "ID"
         self._has_server = False
         self._environment = {
             **{name: value for name, value in os.environ.items() if name != "ZHERO_DATA_DIR"},  # users do not set it
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
             "PYTHONUNBUFFERED": "1",
             "UVICORN_PORT": port,
             "GRANIAN_PORT": port,
