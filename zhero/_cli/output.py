@@ -1,12 +1,10 @@
 """Output of the command line: tables, JSON and notices.
 
-Results go to stdout and everything else to stderr, so that a pipe receives only results. Tables are plain text, unless
-stdout is a terminal and `rich` is installed. Control characters in arguments, errors and names are escaped, so that a
-job cannot control the operator's terminal.
+Results go to stdout and everything else to stderr, so that a pipe receives only results. Control characters in
+arguments, errors and names are escaped, so that a job cannot control the operator's terminal.
 """
 
 import codecs
-import importlib.util
 import json
 import sys
 import unicodedata
@@ -46,9 +44,6 @@ def show_json(value: object, indent: int | None = 2) -> None:
 
 def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table. A value of None is shown as "-"."""
-    if sys.stdout.isatty() and importlib.util.find_spec("rich") is not None:
-        _show_rich_table(headers, rows)
-        return
     for line in format_table(headers, rows):
         print(line)
 
@@ -66,20 +61,6 @@ def _width(text: str) -> int:
         return len(text)
     visible = (character for character in text if unicodedata.category(character) not in ("Mn", "Me", "Cf"))
     return sum(2 if unicodedata.east_asian_width(character) in ("W", "F") else 1 for character in visible)
-
-
-def _show_rich_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    rich_table = Table(box=None, pad_edge=False, header_style="bold")
-    for header in headers:
-        is_id = header in ID_HEADERS
-        rich_table.add_column(header, no_wrap=is_id, overflow="fold" if is_id else "ellipsis")
-    for row in rows:
-        rich_table.add_row(*map(Text, _format_row(headers, row)))
-    Console().print(rich_table)
 
 
 def show_fields(fields: Iterable[tuple[str, object]]) -> None:

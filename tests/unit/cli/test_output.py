@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 
 import pytest
 
@@ -47,13 +46,8 @@ def test_invalid_unicode_is_escaped() -> None:
     assert output.printable("a\ud800\n") == r"a\ud800\n"
 
 
-@pytest.mark.parametrize("is_terminal", [False, True])
-def test_table_shows_whole_ids(
-    is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
-    ids = [f"{'a' * 31}{number}" for number in range(2)] + ([] if is_terminal else [f"{'order-' * 12}17"])
+def test_table_shows_whole_ids(capsys: Capture) -> None:
+    ids = [f"{'a' * 31}{number}" for number in range(2)] + [f"{'order-' * 12}17"]
     output.show_table(("ID", "TASK", "ERROR", "PARAMS"), [(job, "t" * 30, "e" * 50, "p" * 50) for job in ids])
     printed = capsys.readouterr().out
     assert [job for job in ids if job not in printed] == []

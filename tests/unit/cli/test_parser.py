@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import subprocess
+import sys
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
@@ -110,13 +112,26 @@ def test_help_is_shown_without_a_command(capsys: Capture) -> None:
 
 @pytest.mark.parametrize(
     ("words", "expected"),
-    [(["zhero", "re"], ["reschedule", "retry", "resume"]), (["zhero", "config", "--s"], ["--schema"])],
+    [
+        (["zhero", "re"], ["reschedule", "retry", "resume"]),
+        (["zhero", "config", "--s"], ["--schema"]),
+        (["zhero", "import", "jo"], ["jobs.jsonl"]),
+        (["zhero", "run", "--key-file", "jo"], ["jobs.jsonl"]),
+    ],
 )
-def test_bash_completes_commands_and_options(words: list[str], expected: list[str], capsys: Capture) -> None:
+def test_bash_completes_commands_options_and_files(
+    words: list[str], expected: list[str], capsys: Capture, tmp_path: Path
+) -> None:
+    (tmp_path / "jobs.jsonl").touch()
     assert main(["completion", "bash"]) == 0
-    query = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _zhero; echo "${{COMPREPLY[@]}}"'
+    query = f'COMP_WORDS=({" ".join(words)}); COMP_CWORD={len(words) - 1}; _shtab_zhero; echo "${{COMPREPLY[@]}}"'
     result = subprocess.run(
-        ["bash", "-c", capsys.readouterr().out + "\n" + query], capture_output=True, text=True, check=True, timeout=30
+        ["bash", "-c", capsys.readouterr().out + "\n" + query],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=30,
     )
     assert result.stdout.split() == expected
 
@@ -126,6 +141,12 @@ def test_zsh_and_fish_scripts_list_commands_and_options(capsys: Capture) -> None
         assert main(["completion", shell]) == 0
         script = capsys.readouterr().out
         assert all(word in script for word in ("start-task", "drain-timeout"))
+
+
+def test_completion_names_its_missing_extra(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "shtab", None)
+    assert main(["completion", "bash"]) == 2
+    assert "zhero[standard]" in capsys.readouterr().err
 
 
 def test_version_option_prints_the_version(capsys: Capture) -> None:

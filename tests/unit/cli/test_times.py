@@ -36,6 +36,10 @@ def test_time_has_many_spellings(text: str) -> None:
     assert parse_time(text) == datetime(2026, 12, 28, 8, 30, tzinfo=UTC)
 
 
+def test_hour_24_is_the_end_of_the_day() -> None:
+    assert parse_time("2026-12-28 24:00 UTC") == datetime(2026, 12, 29, tzinfo=UTC)
+
+
 @pytest.mark.parametrize(
     "text",
     [
