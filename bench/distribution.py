@@ -24,7 +24,7 @@ import sys
 from collections.abc import Sequence
 
 from tests.chaos import distribution
-from tests.chaos.supervisor import TrialFailed
+from tests.support.trials import TrialFailed
 from zhero._model.schema.limits import PROFILES
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run

@@ -27,14 +27,16 @@ import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.supervisor import ROOT, Process
+
 from .partitions.lab import why_unavailable
 
-ROOT = Path(__file__).parents[1]
 ROUND_SEEDS = 60
 STEADY_MINUTES = 6
 SEED_MAX = 10**9
@@ -98,38 +100,19 @@ def unavailable_trials() -> dict[str, str]:
 
 def run(trial: Trial) -> tuple[bool, str]:
     """Run a trial, and return whether it passed and its output."""
-    process = subprocess.Popen(
-        trial.command,
-        cwd=ROOT,
-        env={**os.environ, **trial.environment},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    try:
-        output, _ = process.communicate(timeout=TRIAL_S)
-        return process.returncode == 0, output
-    except subprocess.TimeoutExpired:
-        return False, f"timed out after {TRIAL_S:.0f} s\n{_stop(process)}"
-    except BaseException:
-        _stop(process)
-        raise
-
-
-def _stop(process: subprocess.Popen[str]) -> str:
-    """Stop a trial with SIGINT so that it can clean up, then with SIGKILL. Return its output."""
-    for signal_number in (signal.SIGINT, signal.SIGKILL):
+    variables = {**os.environ, **trial.environment}
+    with (
+        tempfile.TemporaryDirectory(prefix="zhero-soak-") as folder,
+        Process("trial", trial.command, Path(folder, "output"), env=variables) as process,
+    ):
         try:
-            os.killpg(process.pid, signal_number)
-            output, _ = process.communicate(timeout=END_S)
-            return output
-        except ProcessLookupError:
-            break
-        except subprocess.TimeoutExpired:
-            continue
-    return ""
+            if process.exits_within(TRIAL_S):
+                return process.exit_code == 0, process.output
+        finally:
+            if process.exit_code is None:
+                process.signal_group(signal.SIGINT)  # so that the trial can clean up before it is killed
+                process.exits_within(END_S)
+        return False, f"timed out after {TRIAL_S:.0f} s\n{process.output}"
 
 
 def commit() -> str:

@@ -18,12 +18,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
+from tests.support.trials import TrialFailed
 from zhero._model.schema.limits import PROFILES
 
 from . import kills
 from .blackouts import BlackoutResult, run_blackouts
 from .storm import storm
-from .supervisor import TrialFailed
 
 FAULTS_COUNT = 11
 """Number of faults in one storm, which is one of each kind."""

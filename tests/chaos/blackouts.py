@@ -6,7 +6,7 @@ The nodes are `zhero run` processes. Clients enqueue continuously and wait for s
 SIGKILL to every node at a random moment, restarts the nodes in random order, and waits until the cluster is healthy.
 The journals are kept across rounds.
 
-At the end, the logs (`run_log.py`) must show that no job was lost, that only killed runs were repeated, and that no job
+At the end, the run log must show that no job was lost, that only killed runs were repeated, and that no job
 ran again after a client had received its result.
 """
 
@@ -21,11 +21,11 @@ import time
 from dataclasses import dataclass, field
 
 import zhero
+from tests.support.trials import run_trial, trial_directory
 from zhero._model.schema.limits import PROFILES
 
-from .rolling import CLIENTS, PAUSE_S, POLL_S, ProcessCluster
-from .run_log import Fault, LogReader, check_logs
-from .supervisor import Timeout, TrialFailed, run_trial, trial_directory
+from .checker import check_logs
+from .rolling import PAUSE_S, ProcessCluster
 
 NODES = 3
 LOADED_S = (0.3, 2.0)
@@ -62,9 +62,7 @@ class BlackoutResult:
         )
 
 
-async def collect_results(
-    cluster: ProcessCluster, logs: LogReader, result_times: dict[str, float], stop: asyncio.Event
-) -> None:
+async def collect_results(cluster: ProcessCluster, result_times: dict[str, float], stop: asyncio.Event) -> None:
     """Keep waiting for the results of the newest jobs that are due soon, and record when each result arrives."""
 
     async def wait_for_result(client: zhero.Client, job: str) -> None:
@@ -76,7 +74,7 @@ async def collect_results(
         with contextlib.suppress(zhero.ZheroError, TimeoutError):
             async with cluster.client() as client:
                 while not stop.is_set():
-                    logs.read()
+                    logs = cluster.logs.read()
                     latest = [
                         item for item in list(logs.accepted.values())[-LATEST_COUNT:] if item.job not in result_times
                     ]
@@ -85,19 +83,6 @@ async def collect_results(
                     )
                     await asyncio.sleep(PAUSE_S)
         await asyncio.sleep(PAUSE_S)
-
-
-async def wait_for_results(result_times: dict[str, float], count: int) -> None:
-    """Wait until more than `count` results have been received.
-
-    Raises:
-        TrialFailed: The timeout expired.
-    """
-    timeout = Timeout()
-    while len(result_times) <= count:
-        if timeout.has_expired():
-            raise TrialFailed("clients no longer receive results")
-        await asyncio.sleep(POLL_S)
 
 
 async def run_blackouts(
@@ -114,23 +99,18 @@ async def run_blackouts(
     Raises:
         TrialFailed: A node exited unexpectedly, the cluster did not recover, or no client received a result.
     """
-    rng, result, faults = random.Random(seed), BlackoutResult(), dict[str, list[Fault]]()
+    rng, result = random.Random(seed), BlackoutResult()
     result_times: dict[str, float] = {}
     stop = asyncio.Event()
     with trial_directory("blackouts", result) as folder:
-        cluster, tasks = ProcessCluster(folder, profile, durability=durability), list[asyncio.Task[None]]()
-        try:
-            for number in range(nodes):
-                await cluster.start(number)
-            await cluster.wait_healthy(nodes)
-            tasks = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
-            tasks.append(asyncio.create_task(collect_results(cluster, LogReader(folder), result_times, stop)))
-            for _ in range(rounds):
+        async with ProcessCluster(folder, profile, durability=durability) as cluster:
+
+            async def blackout() -> None:
                 count = len(result_times)
                 await asyncio.sleep(rng.uniform(*LOADED_S))
-                await wait_for_results(result_times, count)
+                await cluster.until(lambda: len(result_times) > count, "clients no longer receive results")
                 started_at_s = time.monotonic()
-                faults.update({name: [Fault(started_at_s)] for name in await cluster.kill_all()})
+                await asyncio.gather(*map(cluster.kill, cluster.nodes.values()))
                 for number in rng.sample(range(nodes), nodes):
                     await cluster.start(number)
                     await asyncio.sleep(rng.uniform(0, APART_S))
@@ -139,22 +119,23 @@ async def run_blackouts(
                 result.recovery_s = max(result.recovery_s, time.monotonic() - started_at_s)
                 if verbose:
                     print(f"round {result.rounds}: healthy after {time.monotonic() - started_at_s:.1f} s", flush=True)
-            cluster.end_load()
-            stop.set()
-            await asyncio.gather(*tasks)
-            logs = LogReader(folder)
-            timeout = Timeout()
-            while logs.read().missing and not timeout.has_expired():
-                await asyncio.sleep(POLL_S)
-        finally:
-            cluster.end_load()
-            stop.set()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            await cluster.close()
-        checked = check_logs(logs, faults, enqueuers_faulted=True)
+
+            for number in range(nodes):
+                await cluster.start(number)
+            await cluster.wait_healthy(nodes)
+            async with cluster.load():
+                collector = asyncio.create_task(collect_results(cluster, result_times, stop))
+                try:
+                    for _ in range(rounds):
+                        await blackout()
+                finally:
+                    stop.set()
+                    await collector
+        logs = cluster.logs
+        checked = check_logs(logs, cluster.faults, enqueuers_faulted=True)
         result.accepted, result.repeated, result.result_count = checked.accepted, checked.repeated, len(result_times)
         result.violations = checked.violations
-        repeated = [job for job, at_s in result_times.items() if any(run.at_s > at_s for run in logs.runs[job])]
+        repeated = [job for job, at_s in result_times.items() if any(run.began_s > at_s for run in logs.runs[job])]
         if repeated:
             result.violations.append(f"repeated after finishing: {len(repeated)}, first {repeated[0]}")
     return result

@@ -14,7 +14,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from .supervisor import Child, Supervisor, TrialFailed, supervise
+from tests.support.supervisor import Member
+from tests.support.trials import TrialFailed
+
+from .cluster import Cluster, supervise
 
 JOBS = 300
 JOB_MS = 10
@@ -47,7 +50,7 @@ class DistributionResult:
     out_of_bounds: int = 0
     overtaken: int = 0
 
-    def total(self, supervisor: Supervisor) -> None:
+    def total(self, supervisor: Cluster) -> None:
         """Check the logs of the whole trial, in which only a kill may cause a job to run twice."""
         checked = supervisor.check(enqueuers_faulted=False)
         if checked.repeated and not supervisor.faults:
@@ -55,7 +58,7 @@ class DistributionResult:
         self.jobs = checked.accepted
 
 
-def counted(supervisor: Supervisor, jobs: Iterable[str]) -> Counter[str]:
+def counted(supervisor: Cluster, jobs: Iterable[str]) -> Counter[str]:
     """Count, by process, where each of `jobs` first started."""
     return Counter(supervisor.logs.runs[job][0].node for job in jobs)
 
@@ -138,10 +141,10 @@ async def flood(rounds: int, profile: str = "lan") -> DistributionResult:
             if not supervisor.logs.missing:
                 raise TrialFailed("the flood was over before the others were due")
             await supervisor.wait_finished()
-            starts_s = [runs[0].at_s for runs in supervisor.logs.runs.values() if runs]
+            starts_s = [runs[0].began_s for runs in supervisor.logs.runs.values() if runs]
             late = []
             for job in (due, now):
-                record, started_s = supervisor.logs.accepted[job], supervisor.logs.runs[job][0].at_s
+                record, started_s = supervisor.logs.accepted[job], supervisor.logs.runs[job][0].began_s
                 ready_s = max(record.returned_at_s, record.called_at_s + record.run_in_s)
                 late.append(started_s - ready_s)
                 result.overtaken = max(result.overtaken, sum(ready_s < at_s < started_s for at_s in starts_s))
@@ -163,7 +166,7 @@ async def drain(jobs: int, joiners: int, ms: float = 50, profile: str = "lan") -
         await supervisor.wait_stable()
         at_s = time.monotonic()
         await supervisor.wait_finished(jobs * ms / 1000 + 120)
-        runs = [run for run in supervisor.logs.starts() if run.at_s > at_s]
+        runs = [run for run in supervisor.logs.starts() if run.began_s > at_s]
         found = Counter(run.node for run in runs)
         result.values = [found[child.name] * (joiners + 1) / len(runs) for child in supervisor.living]
         result.out_of_bounds = sum(abs(value - 1) > TOLERANCE for value in result.values)
@@ -186,7 +189,7 @@ async def joins_and_leaves(
         started_at_s, feeding = time.monotonic(), list(supervisor.living)
         churn = asyncio.create_task(_churn(supervisor, gap_s)) if nodes > 1 else None
 
-        async def feed(child: Child, count: int) -> None:
+        async def feed(child: Member, count: int) -> None:
             for begin in range(0, count, BATCH):
                 await child.call("enqueue_many", task="work", params={"ms": ms}, count=min(BATCH, count - begin))
                 await supervisor.until(lambda: len(supervisor.logs.read().missing) < nodes * BACKLOG, "jobs pile up")
@@ -220,7 +223,7 @@ async def _run_while(work: Coroutine[Any, Any, None], churn: asyncio.Task[None])
     await working
 
 
-async def _churn(supervisor: Supervisor, gap_s: float) -> None:
+async def _churn(supervisor: Cluster, gap_s: float) -> None:
     """Repeatedly start a node, let it work for a while, and make it leave."""
     while True:
         await supervisor.start()

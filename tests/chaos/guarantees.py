@@ -31,10 +31,10 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
+from tests.support.trials import TrialFailed
 from zhero._model.schema.limits import PROFILES
 
 from . import distribution, kills
-from .supervisor import TrialFailed
 
 RECOVERY_MAX_S = 1.0
 """Limit for the median time from a kill until another node starts the first affected job."""

@@ -14,8 +14,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from .run_log import Run
-from .supervisor import Child, Supervisor, TrialFailed, supervise
+from tests.support.run_log import Run
+from tests.support.supervisor import Member
+from tests.support.trials import TrialFailed
+
+from .cluster import Cluster, supervise
 
 PRIMARY_JOBS = 10_000
 DELAYED_JOBS = 1_000
@@ -43,7 +46,7 @@ class KillResult:
     accepted: int = 0
     repeated: int = 0
 
-    def total(self, supervisor: Supervisor) -> None:
+    def total(self, supervisor: Cluster) -> None:
         """Check the logs of the whole trial, and store the job counts."""
         checked = supervisor.check()
         self.accepted, self.repeated = checked.accepted, checked.repeated
@@ -51,28 +54,28 @@ class KillResult:
 
 def first_after(runs: Iterable[Run], at_s: float) -> float:
     """Return the seconds from `at_s` to the first of `runs` that started after it."""
-    start_times = [run.at_s for run in runs if run.at_s > at_s]
+    start_times = [run.began_s for run in runs if run.began_s > at_s]
     if not start_times:
         raise TrialFailed("no job started elsewhere after a kill")
     return min(start_times) - at_s
 
 
-def taken_over(supervisor: Supervisor, jobs: Iterable[str], victim: str, at_s: float) -> list[Run]:
+def taken_over(supervisor: Cluster, jobs: Iterable[str], victim: str, at_s: float) -> list[Run]:
     """Return the runs of `jobs` that started on other nodes after their primary, `victim`, was killed.
 
     They are recognized by a higher epoch in their token, so at least one of the jobs must have started before the kill.
     """
     runs = [run for job in jobs for run in supervisor.logs.runs.get(job, ())]
-    before = max((run.token[0] for run in runs if run.at_s <= at_s), default=1 << 62)
-    return [run for run in runs if run.at_s > at_s and run.node != victim and run.token[0] > before]
+    before = max((run.token[0] for run in runs if run.began_s <= at_s), default=1 << 62)
+    return [run for run in runs if run.began_s > at_s and run.node != victim and run.token[0] > before]
 
 
-def enqueued_by(supervisor: Supervisor, name: str, task: str = "work") -> list[str]:
+def enqueued_by(supervisor: Cluster, name: str, task: str = "work") -> list[str]:
     """Return the jobs of `task` that the named process enqueued."""
     return [job for job, record in supervisor.logs.accepted.items() if (record.enqueuer, record.task) == (name, task)]
 
 
-async def start_three(supervisor: Supervisor) -> list[Child]:
+async def start_three(supervisor: Cluster) -> list[Member]:
     """Start three processes, of which the second is the backup of the first."""
     first, second = await supervisor.start(), await supervisor.start()
     await supervisor.wait_stable()
@@ -198,7 +201,7 @@ async def kill_owners(rounds: int, jobs: int = DELAYED_JOBS, profile: str = "lan
             result.recovery_s.append(first_after(taken_over(supervisor, new, owner.name, at_s), at_s))
             result.late_s.append(
                 max(
-                    supervisor.logs.runs[job][0].at_s - record.returned_at_s - record.run_in_s
+                    supervisor.logs.runs[job][0].began_s - record.returned_at_s - record.run_in_s
                     for job, record in new.items()
                 )
             )
@@ -234,10 +237,10 @@ async def kill_owner_every(gap_s: float, seconds: float, profile: str = "lan") -
         starts = supervisor.logs.starts()
         for name, at_s in kills:
             result.recovery_s.append(first_after((run for run in starts if run.node != name), at_s))
-        numbers = sorted({run.number for run in starts})
+        numbers = sorted({run.occurrence for run in starts})
         if numbers != list(range(numbers[0], numbers[0] + len(numbers))):
             raise TrialFailed(f"occurrences were skipped: {numbers}")
-        firsts = sorted(min(run.at_s for run in runs) for runs in supervisor.logs.runs.values())
+        firsts = sorted(min(run.began_s for run in runs) for runs in supervisor.logs.runs.values())
         result.late_s = [max(0.0, later - earlier - 1.0) for earlier, later in itertools.pairwise(firsts)]
         early = [gap for gap in map(float.__sub__, firsts[1:], firsts, strict=False) if gap < 0.99]
         if early:
@@ -261,7 +264,7 @@ async def kill_one_of_two(rounds: int, profile: str = "lan") -> KillResult:
             at_s = await supervisor.kill(supervisor.living[number % 2])
             (survivor,) = supervisor.living
 
-            async def shows_degraded(child: Child = survivor) -> bool:
+            async def shows_degraded(child: Member = survivor) -> bool:
                 return bool((await child.call("state"))["degraded"])
 
             await supervisor.until(shows_degraded, "degraded is not shown")
@@ -285,7 +288,7 @@ async def kill_any(kills: int, seed: int, nodes: int = 5, profile: str = "lan") 
     result, rng = KillResult(), random.Random(seed)
     async with supervise(("work", "other"), profile=profile) as supervisor:
 
-        async def load(child: Child) -> None:
+        async def load(child: Member) -> None:
             await child.call("load", task="work", params={"ms": LOAD_MS}, gap=0.04, at_once=2)
 
         await supervisor.start_all(nodes)

@@ -1,8 +1,6 @@
 """The program of one node in a chaos trial. The supervisor starts it with its own wall clock offset.
 
-It reads commands as JSON lines, `[number, command, {arguments}]`, from stdin, and writes each reply, `[number, reply]`,
-to stdout. It exits when stdin closes, so it cannot outlive the supervisor. The `leave` command shuts it down
-gracefully. It records its runs and enqueues in the logs of `run_log.py`.
+The `leave` command shuts it down gracefully. It records its runs and enqueues in the run log.
 """
 
 from __future__ import annotations
@@ -13,15 +11,13 @@ import json
 import logging
 import sys
 import time
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
 import zhero
+from tests.support.member_commands import serve_commands
+from tests.support.run_log import LogWriter
 
-from .run_log import LogWriter
-
-LINE_MAX_BYTES = 1024 * 1024
 writer: LogWriter
 """The log writer of this process, which the tasks use."""
 
@@ -29,10 +25,10 @@ writer: LogWriter
 async def logged_run(ms: float) -> None:
     """Sleep for `ms` milliseconds, and record the start and the end in the run log."""
     context = zhero.current()
-    writer.started(context.task, context.job_id, context.number, context.token)
+    writer.started(context)
     if ms:
         await asyncio.sleep(ms / 1000)
-    writer.ended(context.task, context.job_id, context.number, context.token)
+    writer.ended(context)
 
 
 @zhero.task(announce=False)
@@ -67,9 +63,9 @@ async def everywhere(ms: float = 0) -> str:
 async def block(seconds: float, in_c: bool = False) -> None:
     """Block the event loop. With `in_c`, also hold the GIL, so that no other thread runs."""
     context = zhero.current()
-    writer.started(context.task, context.job_id, context.number, context.token)
+    writer.started(context)
     block_loop(seconds, in_c)
-    writer.ended(context.task, context.job_id, context.number, context.token)
+    writer.ended(context)
 
 
 def block_loop(seconds: float, in_c: bool) -> None:
@@ -84,7 +80,7 @@ def block_loop(seconds: float, in_c: bool) -> None:
 TASKS = {item.name: item for item in (work, other, tick, quick_tick, everywhere, block)}
 
 
-class Member:
+class Commands:
     """The commands that the supervisor can send. Each method is one command."""
 
     def __init__(self, node: zhero.Node) -> None:
@@ -98,10 +94,10 @@ class Member:
         try:
             job = await self._node.enqueue(task, params, run_in=run_in or None, priority=priority)
         except zhero.NotAccepted as error:
-            writer.unsure(task, [error.job_id], called_at_s, run_in)
+            writer.unsure([error.job_id])
             return None
         except zhero.ZheroError as error:
-            writer.refused(task, f"{type(error).__name__}: {error}", called_at_s)
+            writer.refused(error)
             return None
         writer.accepted(task, [job.id], called_at_s, run_in)
         return job.id
@@ -112,10 +108,10 @@ class Member:
         try:
             jobs = await self._node.enqueue_many(task, [params] * count)
         except zhero.NotAccepted as error:
-            writer.unsure(task, error.job_ids, called_at_s)
+            writer.unsure(error.job_ids)
             return 0
         except zhero.ZheroError as error:
-            writer.refused(task, f"{type(error).__name__}: {error}", called_at_s)
+            writer.refused(error)
             return 0
         writer.accepted(task, [job.id for job in jobs], called_at_s)
         return len(jobs)
@@ -146,6 +142,11 @@ class Member:
         await asyncio.gather(*self._loads)
         self._loads.clear()
 
+    async def leave(self) -> int:
+        """Shut down gracefully, and return the number of jobs that were not handed off."""
+        await self.stop_load()
+        return await self._node.aclose()
+
     async def state(self) -> dict[str, Any]:
         """Return this node's view of the cluster."""
         members = self._node.members()
@@ -175,41 +176,12 @@ async def serve(name: str, folder: str, settings: dict[str, Any], tasks: list[st
     """Run a node and execute commands until stdin closes."""
     global writer
     writer = LogWriter(Path(folder), name)
-    lines = asyncio.StreamReader(LINE_MAX_BYTES)
-    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     # The trials kill nodes faster than a job could, and measure the recovery of the jobs that they interrupt.
     settings = {"data_dir": "none", "crash_delay": 0.1, "runtime_dir": Path(folder, "runtime"), **settings}
     node = zhero.Node([TASKS[item] for item in tasks], name=name, **settings)
-    commands: set[asyncio.Task[None]] = set()
     async with node:
-        member = Member(node)
-        view = next(item for item in node.members() if item.is_me)
-        _write_reply([0, {"id": view.id, "endpoint": view.endpoint}])
-        while line := await lines.readline():
-            number, command, arguments = json.loads(line)
-            if command == "leave":
-                await member.stop_load()
-                _write_reply([number, await node.aclose()])
-                return
-            task = asyncio.create_task(_execute(number, getattr(member, command), arguments))
-            commands.add(task)
-            task.add_done_callback(commands.discard)
+        await serve_commands(Commands(node))
         await node.aclose(0)  # the supervisor is gone, so do not wait for running jobs
-
-
-async def _execute(number: int, command: Callable[..., Awaitable[Any]], arguments: dict[str, Any]) -> None:
-    try:
-        answer: Any = await command(**arguments)
-    except (zhero.ZheroError, TimeoutError) as error:
-        answer = {"error": f"{type(error).__name__}: {error}"}
-    _write_reply([number, answer])
-
-
-def _write_reply(reply: list[Any]) -> None:
-    try:
-        print(json.dumps(reply), flush=True)
-    except OSError:  # the supervisor is gone, so stdin will close too
-        pass
 
 
 if __name__ == "__main__":

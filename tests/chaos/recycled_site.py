@@ -1,18 +1,18 @@
-"""The application of `recycling.py`. Each request enqueues a mix of jobs, and each job appends its number to a file."""
+"""The application of `recycling.py`. Each request enqueues a mix of jobs, and each job records its number."""
 
 import os
 from typing import Annotated
 
 import zhero
+from tests.support.run_log import RUN_LOG, append_events
 
 JOBS_PER_REQUEST = 20
 FAILED_FIRST_COUNT = 30_000
 """The first jobs all fail, so that the shards have reached their limit of failed jobs when the warm-up ends."""
-RUNS = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
 def record(number: int) -> int:
-    os.write(RUNS, b"%d\n" % number)
+    append_events(RUN_LOG, "done", str(os.getpid()), {"number": number})
     return number
 
 

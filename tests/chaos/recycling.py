@@ -12,7 +12,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import shutil
-import subprocess
+import signal
 import sys
 import tempfile
 import time
@@ -21,6 +21,8 @@ from collections import Counter
 from pathlib import Path
 
 from tests.support.ports import free_port
+from tests.support.run_log import RUN_LOG, EventReader
+from tests.support.supervisor import ROOT, Process
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -36,13 +38,13 @@ ID_TTL_S = 60
 @contextlib.contextmanager
 def running(folder: Path, name: str, *arguments: str):
     variables = environment(folder) | {"ZHERO_CLUSTER": "recycling", "ZHERO_ID_TTL": str(ID_TTL_S)}
-    with (folder / f"{name}.log").open("w") as log:
-        process = subprocess.Popen([sys.executable, "-m", name, *arguments], cwd=folder, env=variables, stderr=log)
-    with process:
-        try:
-            yield process
-        finally:
-            process.terminate()
+    variables["PYTHONPATH"] = str(ROOT)
+    with Process(
+        name, [sys.executable, "-m", name, *arguments], folder / f"{name}.log", cwd=folder, env=variables
+    ) as process:
+        yield process
+        process.signal(signal.SIGTERM)
+        process.popen.wait()
 
 
 def run(folder: Path, jobs_count: int) -> list[str]:
@@ -51,25 +53,29 @@ def run(folder: Path, jobs_count: int) -> list[str]:
     port, samples, started_at = free_port(), [], time.monotonic()
     recycling = f"--max-requests {REQUESTS_PER_WORKER} --max-requests-jitter {REQUESTS_PER_WORKER // 2}"
     server = f"--bind 127.0.0.1:{port} --workers 2 {recycling} shop:create_app()"
+    events, counts = EventReader(folder / RUN_LOG), Counter[int]()
 
-    def runs() -> list[str]:
-        return (folder / "runs").read_text().split()
+    def runs() -> Counter[int]:
+        counts.update(event.number for event in events.read_new())
+        return counts
 
     with running(folder, "zhero", "run", "--tasks", "shop.py") as node:
-        until_sync(lambda: "owner elected" in (folder / "zhero.log").read_text())
-        with running(folder, "gunicorn", *server.split()):
-            until_sync(lambda: "Listening" in (folder / "gunicorn.log").read_text())
+        until_sync(lambda: "owner elected" in node.output)
+        with running(folder, "gunicorn", *server.split()) as gunicorn:
+            until_sync(lambda: "Listening" in gunicorn.output)
             for first in range(0, jobs_count, JOBS_PER_REQUEST):
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/?{first}", timeout=TIMEOUT_S).close()
                 if first % BACKLOG_MAX_COUNT == 0:
-                    until_sync(lambda first=first: len(runs()) >= first - BACKLOG_MAX_COUNT)
+                    until_sync(lambda first=first: runs().total() >= first - BACKLOG_MAX_COUNT)
                 if first >= len(samples) * jobs_count / SAMPLES_COUNT:
-                    samples.append(sample_usage(node.pid, []))
+                    samples.append(sample_usage(node.popen.pid, []))
                     usage = " ".join(f"{name}={samples[-1][name]:.0f}" for name in ("memory", "descriptors", "threads"))
-                    print(f"{time.monotonic() - started_at:4.0f} s jobs={first} pid={node.pid} {usage}", flush=True)
-            until_sync(lambda: len(set(runs())) == jobs_count)
-    print(f"workers: {(folder / 'gunicorn.log').read_text().count('Booting worker')}")
-    problems = [f"job {number} ran {count} times" for number, count in Counter(runs()).items() if count > 1]
+                    print(
+                        f"{time.monotonic() - started_at:4.0f} s jobs={first} pid={node.popen.pid} {usage}", flush=True
+                    )
+            until_sync(lambda: len(runs()) == jobs_count)
+    print(f"workers: {gunicorn.output.count('Booting worker')}")
+    problems = [f"job {number} ran {count} times" for number, count in runs().items() if count > 1]
     middle, last = samples[len(samples) // 3 : -len(samples) // 3], samples[-len(samples) // 3 :]
     for name in ("memory", "descriptors", "threads"):
         growth = min(sample[name] for sample in last) - min(sample[name] for sample in middle)

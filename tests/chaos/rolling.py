@@ -4,7 +4,7 @@
 
 In the first restart each node also accepts the new secret, in the second it listens with it, and in the third it
 forgets the old one. Nodes are `zhero run` with journals, and clients enqueue all the time. No job may be lost or run
-twice (`run_log.py`). The longest stall, wait and enqueue are printed too. The command also fails if no job starts for
+twice (`checker.py`). The longest stall, wait and enqueue are printed too. The command also fails if no job starts for
 two seconds, so it needs an otherwise idle machine. Ordinary deploys belong to `tests/platform`.
 """
 
@@ -16,19 +16,20 @@ import contextlib
 import itertools
 import os
 import random
-import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import zhero
+from tests.support.run_log import LogReader, LogWriter
+from tests.support.supervisor import ROOT, Process, Supervisor
+from tests.support.trials import Timeout, TrialFailed, TrialResult, run_trial, trial_directory
 from zhero._model.schema.limits import PROFILES
 from zhero._runtime.discovery.secrets import generate
 
-from .run_log import LogReader, LogWriter, check_logs
-from .supervisor import ROOT, TIMEOUT_S, Timeout, TrialFailed, TrialResult, run_trial, trial_directory
+from .checker import check_logs
 
 STALL_MAX_S = 2.0
 """Maximum time during which no job starts while the secret is rotated."""
@@ -42,16 +43,16 @@ POLL_S = 0.05
 TASKS = """
 import asyncio, os, pathlib
 import zhero
-from tests.chaos.run_log import LogWriter
+from tests.support.run_log import LogWriter
 
 writer = LogWriter(pathlib.Path(os.environ["LOG_DIR"]), os.environ["PROCESS"])
 
 @zhero.task(announce=False, result_ttl=float(os.environ["RESULT_S"]))
 async def note(ms: float = 0) -> None:
     job = zhero.current()
-    writer.started(job.task, job.job_id, job.number, job.token)
+    writer.started(job)
     await asyncio.sleep(ms / 1000)
-    writer.ended(job.task, job.job_id, job.number, job.token)
+    writer.ended(job)
 
 @zhero.task(announce=False, frequency="1s")
 async def tick() -> None:
@@ -87,7 +88,7 @@ class RotationResult:
         return f"{self.rounds} rounds: {counts}; {maximums} (of {self.slowest}); {violations}"
 
 
-class ProcessCluster:
+class ProcessCluster(Supervisor[Process]):
     """A cluster of `zhero run` processes, and the clients that enqueue jobs into it.
 
     Args:
@@ -96,6 +97,7 @@ class ProcessCluster:
         result_s: How long results are kept.
 
     Attributes:
+        nodes: The latest process of each node, by its number.
         secrets: The secrets for nodes that are started from now on. If empty, they use the user's default secret.
         secret: The secrets for clients that connect from now on.
     """
@@ -108,114 +110,41 @@ class ProcessCluster:
         durability: str = "process",
         result_s: float = 600.0,
     ) -> None:
-        self._folder = folder
+        super().__init__(folder)
         self._profile = profile
         self._durability = durability
         self._result_s = result_s
-        self._nodes: dict[int, asyncio.subprocess.Process] = {}
-        self._names: dict[int, str] = {}  # process names are never reused
+        self.nodes: dict[int, Process] = {}
         self._count = 0
         self._is_load_stopped = False
         self.secrets: tuple[str, ...] = ()
         self.secret: list[str] | None = None
         self._writer = LogWriter(folder, "clients")
         self.result = RotationResult(0)
-        (folder / "runtime").mkdir(mode=0o700)
         (folder / "rolling_tasks.py").write_text(TASKS)
 
     async def start(self, number: int) -> None:
         """Start a new process for node `number`."""
         self._count += 1
-        name = self._names[number] = f"n{number}-{self._count}"
+        name = f"n{number}-{self._count}"
         data: tuple[str, ...] = ("--no-data",)
         if self._durability != "memory":
-            data = ("--data-dir", str(self._folder / f"data-{number}"), "--durability", self._durability)
-        with (self._folder / f"log-{number}").open("ab") as log:
-            self._nodes[number] = await asyncio.create_subprocess_exec(
-                sys.executable,
-                "-m",
-                "zhero",
-                "run",
-                "--tasks",
-                str(self._folder / "rolling_tasks.py"),
-                *data,
-                "--cluster",
-                CLUSTER,
-                "--name",
-                f"n{number}",
-                "--profile",
-                self._profile,
-                "--workers",
-                "4",
-                stdout=log,
-                stderr=log,
-                cwd=self._folder,
-                env={
-                    **os.environ,
-                    "PYTHONPATH": str(ROOT),
-                    "LOG_DIR": str(self._folder),
-                    "PROCESS": name,
-                    "RESULT_S": str(self._result_s),
-                    "ZHERO_RUNTIME_DIR": str(self._folder / "runtime"),
-                    **({"ZHERO_SECRET": ",".join(self.secrets)} if self.secrets else {}),
-                },
-            )
-
-    async def stop(self, number: int) -> None:
-        """Send SIGTERM to node `number`, and wait until it exits.
-
-        Raises:
-            TrialFailed: The node did not exit in time, or its exit code is not 0.
-        """
-        process = self._nodes[number]
-        process.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                code = await process.wait()
-        except TimeoutError:
-            raise TrialFailed(f"n{number} did not exit\n{self.last_log_lines(number)}") from None
-        if code:
-            raise TrialFailed(f"n{number} exited with {code}\n{self.last_log_lines(number)}")
-
-    async def kill_all(self) -> list[str]:
-        """Send SIGKILL to all nodes at once, wait until they exit, and return the process names.
-
-        Raises:
-            TrialFailed: A node had already exited.
-        """
-        return list(await asyncio.gather(*map(self.kill, self._nodes)))
-
-    async def kill(self, number: int) -> str:
-        """Send SIGKILL to node `number`, wait until it exits, and return its process name.
-
-        Raises:
-            TrialFailed: The node had already exited.
-        """
-        process = self._nodes[number]
-        if process.returncode is None:
-            process.kill()
-        if await process.wait() != -signal.SIGKILL:
-            raise TrialFailed(f"n{number} had already exited\n{self.last_log_lines(number)}")
-        return self._names[number]
-
-    def pid(self, number: int) -> int:
-        """Return the process id of node `number`."""
-        return self._nodes[number].pid
-
-    def last_log_lines(self, number: int) -> str:
-        """Return the last lines of the log of node `number`."""
-        return "\n".join((self._folder / f"log-{number}").read_text(errors="replace").splitlines()[-15:])
-
-    async def close(self) -> None:
-        """Stop the clients and kill all remaining nodes."""
-        self._is_load_stopped = True
-        for process in self._nodes.values():
-            if process.returncode is None:
-                process.kill()
-            await process.wait()
+            data = ("--data-dir", str(self.folder / f"data-{number}"), "--durability", self._durability)
+        command = [sys.executable, "-m", "zhero", "run", "--tasks", str(self.folder / "rolling_tasks.py"), *data]
+        command += ["--cluster", CLUSTER, "--name", f"n{number}", "--profile", self._profile, "--workers", "4"]
+        variables = {
+            **os.environ,
+            "PYTHONPATH": str(ROOT),
+            "LOG_DIR": str(self.folder),
+            "PROCESS": name,
+            "RESULT_S": str(self._result_s),
+            "ZHERO_RUNTIME_DIR": str(self.runtime_dir),
+            **({"ZHERO_SECRET": ",".join(self.secrets)} if self.secrets else {}),
+        }
+        self.nodes[number] = await self.add(Process(name, command, self.log_of(name), cwd=self.folder, env=variables))
 
     def client(self) -> zhero.Client:
-        return zhero.Client(CLUSTER, runtime_dir=self._folder / "runtime", timeout=CLIENT_S, secret=self.secret)
+        return zhero.Client(CLUSTER, runtime_dir=self.runtime_dir, timeout=CLIENT_S, secret=self.secret)
 
     async def wait_healthy(self, count: int) -> None:
         """Wait until `count` nodes are alive, have an owner, and are fully replicated.
@@ -237,13 +166,25 @@ class ProcessCluster:
                     if len(alive) == count and status.owner and not status.degraded and not status.silent:
                         return
             await asyncio.sleep(POLL_S)
-        logs = (f"--- n{number}\n{self.last_log_lines(number)}" for number in self._nodes)
-        raise TrialFailed("\n".join([f"{count} nodes did not become healthy: {shown}", *logs]))
+        raise self.failure(f"{count} nodes did not become healthy: {shown}")
 
     # --- load -----------------------------------------------------------------------------------------------------
 
-    async def enqueue(self, seed: int) -> None:
-        """Run one client that enqueues until `end_load` is called. It reconnects when the secret changes."""
+    @contextlib.asynccontextmanager
+    async def load(self) -> AsyncGenerator[None]:
+        """Run the clients inside the block. Then wait until the accepted jobs have finished, or count as lost."""
+        clients = [asyncio.create_task(self._enqueue(number)) for number in range(CLIENTS)]
+        try:
+            yield
+        finally:
+            self._is_load_stopped = True
+            await asyncio.wait(clients)
+        await asyncio.gather(*clients)
+        with contextlib.suppress(TrialFailed):  # the checker names the lost jobs
+            await self.wait_finished()
+
+    async def _enqueue(self, seed: int) -> None:
+        """Run one client that enqueues until the load ends. It reconnects when the secret changes."""
         rng = random.Random(seed)
         while not self._is_load_stopped:
             with contextlib.suppress(zhero.NotReached):
@@ -260,18 +201,15 @@ class ProcessCluster:
             job = await client.enqueue("note", {"ms": ms}, run_in=run_in or None)
         except zhero.NotAccepted as error:
             self.result.unsure += 1
-            self._writer.unsure("note", [error.job_id], called_at_s, run_in)
+            self._writer.unsure([error.job_id])
         except zhero.NotReached:  # the node has exited, and may or may not have accepted the job
             self.result.unanswered += 1
         except zhero.ZheroError as error:
             self.result.refused += 1
-            self._writer.refused("note", f"{type(error).__name__}: {error}", called_at_s)
+            self._writer.refused(error)
         else:
             self._writer.accepted("note", [job.id], called_at_s, run_in)
             self.result.enqueue_s = max(self.result.enqueue_s, time.monotonic() - called_at_s)
-
-    def end_load(self) -> None:
-        self._is_load_stopped = True
 
 
 async def rotate_secret(
@@ -280,41 +218,29 @@ async def rotate_secret(
     """Rotate the secret `rounds` times under load.
 
     Raises:
-        Failed: a node did not exit cleanly, or the cluster did not recover.
+        TrialFailed: A node did not exit cleanly, or the cluster did not recover.
     """
     steps = list(rotation(rounds))
     result = RotationResult(len(steps) - 1)
     with trial_directory("rolling", result) as folder:
-        cluster = ProcessCluster(folder, profile)
-        cluster.result = result
-        clients: list[asyncio.Task[None]] = []
-        try:
+        async with ProcessCluster(folder, profile) as cluster:
+            cluster.result = result
             cluster.secrets, cluster.secret = steps[0]
             for number in range(nodes):
                 await cluster.start(number)
             await cluster.wait_healthy(nodes)
             started_at_s = time.monotonic()
-            clients = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
-            for number_of_round, (cluster.secrets, cluster.secret) in enumerate(steps[1:]):
-                for number in range(nodes):
-                    await cluster.stop(number)
-                    await cluster.start(number)
-                    await cluster.wait_healthy(nodes)
-                if verbose:
-                    seen = LogReader(folder).read()
-                    print(f"round {number_of_round + 1}: {len(seen.accepted)} accepted so far", flush=True)
-            cluster.end_load()
-            ended_s = time.monotonic()
-            await asyncio.gather(*clients)
-            logs = LogReader(folder)
-            timeout = Timeout()
-            while logs.read().missing and not timeout.has_expired():
-                await asyncio.sleep(POLL_S)
-        finally:
-            cluster.end_load()
-            await asyncio.gather(*clients, return_exceptions=True)
-            await cluster.close()
-        _check_logs(result, logs, started_at_s, ended_s)
+            async with cluster.load():
+                for number_of_round, (cluster.secrets, cluster.secret) in enumerate(steps[1:]):
+                    for number in range(nodes):
+                        await cluster.stop(cluster.nodes[number])
+                        await cluster.start(number)
+                        await cluster.wait_healthy(nodes)
+                    if verbose:
+                        accepted_count = len(cluster.logs.read().accepted)
+                        print(f"round {number_of_round + 1}: {accepted_count} accepted so far", flush=True)
+                ended_s = time.monotonic()
+        _check_logs(result, cluster.logs, started_at_s, ended_s)
     return result
 
 
@@ -335,11 +261,11 @@ def _check_logs(result: RotationResult, logs: LogReader, started_at_s: float, en
     result.accepted, result.violations = checked.accepted, checked.violations
     if checked.repeated:
         result.violations.append(f"repeated: {checked.repeated}")
-    starts = [started_at_s, *(run.at_s for run in logs.starts() if started_at_s < run.at_s < ended_s), ended_s]
+    starts = [started_at_s, *(run.began_s for run in logs.starts() if started_at_s < run.began_s < ended_s), ended_s]
     result.stall_s = max(later - earlier for earlier, later in itertools.pairwise(starts))
     for job, record in logs.accepted.items():
         runs = logs.runs[job]
-        waited_s = runs[0].at_s - record.called_at_s - record.run_in_s if runs else 0.0
+        waited_s = runs[0].began_s - record.called_at_s - record.run_in_s if runs else 0.0
         if waited_s > result.waited_s:
             result.waited_s = waited_s
             result.slowest = (

@@ -7,7 +7,7 @@ memory, file descriptors and threads, and the size of all journals, are sampled 
 
 The first third of the samples is ignored as warm-up. The minimum of the last third may exceed the minimum of the middle
 third by at most `BOUNDS`. Comparing minimums ignores temporary peaks but detects leaks. The runs are checked as in
-every chaos trial (`run_log.py`).
+every chaos trial (`checker.py`).
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.trials import run_trial, trial_directory
 from zhero._model.schema.limits import PROFILES
 
-from .rolling import CLIENTS, POLL_S, ProcessCluster
-from .run_log import Fault, LogReader, check_logs
-from .supervisor import Timeout, run_trial, trial_directory
+from .checker import check_logs
+from .rolling import ProcessCluster
 
 NODES = 4
 EVERY_S = 20.0
@@ -112,40 +112,28 @@ async def run_steady(
     Raises:
         TrialFailed: A node exited unexpectedly, or the cluster did not recover after a kill.
     """
-    rng, result, faults = random.Random(seed), SteadyResult(), dict[str, list[Fault]]()
+    rng, result = random.Random(seed), SteadyResult()
     samples: list[dict[str, float]] = []
     with trial_directory("steady", result) as folder:
-        cluster, tasks = ProcessCluster(folder, profile, result_s=RESULT_S), list[asyncio.Task[None]]()
-        try:
+        async with ProcessCluster(folder, profile, result_s=RESULT_S) as cluster:
             for number in range(nodes):
                 await cluster.start(number)
             await cluster.wait_healthy(nodes)
-            tasks = [asyncio.create_task(cluster.enqueue(number)) for number in range(CLIENTS)]
             journals = [folder / f"data-{number}" for number in range(nodes)]
-            tasks.append(asyncio.create_task(watch(cluster.pid(0), journals, samples, verbose)))
-            until_s = time.monotonic() + seconds
-            while time.monotonic() + every_s <= until_s:
-                next_s, number = time.monotonic() + every_s, rng.randrange(1, nodes)
-                at_s = time.monotonic()
-                faults[await cluster.kill(number)] = [Fault(at_s)]
-                result.kills += 1
-                await cluster.start(number)
-                await cluster.wait_healthy(nodes)
-                await asyncio.sleep(max(0.0, next_s - time.monotonic()))
-            tasks.pop().cancel()
-            cluster.end_load()
-            await asyncio.gather(*tasks)
-            logs = LogReader(folder)
-            timeout = Timeout()
-            while logs.read().missing and not timeout.has_expired():
-                await asyncio.sleep(POLL_S)
-        finally:
-            cluster.end_load()
-            for task in tasks[CLIENTS:]:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            await cluster.close()
-        checked = check_logs(logs, faults, enqueuers_faulted=True)
+            async with cluster.load():
+                watcher = asyncio.create_task(watch(cluster.nodes[0].popen.pid, journals, samples, verbose))
+                until_s = time.monotonic() + seconds
+                try:
+                    while time.monotonic() + every_s <= until_s:
+                        next_s, number = time.monotonic() + every_s, rng.randrange(1, nodes)
+                        await cluster.kill(cluster.nodes[number])
+                        result.kills += 1
+                        await cluster.start(number)
+                        await cluster.wait_healthy(nodes)
+                        await asyncio.sleep(max(0.0, next_s - time.monotonic()))
+                finally:
+                    watcher.cancel()
+        checked = check_logs(cluster.logs, cluster.faults, enqueuers_faulted=True)
         result.accepted, result.repeated, result.violations = checked.accepted, checked.repeated, checked.violations
         result.sizes = growth(samples)
         for resource, (before, after) in result.sizes.items():
@@ -171,8 +159,7 @@ def main() -> int:
     if not LINUX:
         print("this trial needs Linux to measure other processes")
         return 2
-    options = {"nodes": args.nodes, "loud": True}
-    return run_trial(run_steady(args.minutes * 60, args.every, args.seed, args.profile, **options))
+    return run_trial(run_steady(args.minutes * 60, args.every, args.seed, args.profile, nodes=args.nodes, verbose=True))
 
 
 if __name__ == "__main__":

@@ -13,9 +13,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+from tests.support.supervisor import Member
 from zhero._model.schema.limits import PROFILES
 
-from .supervisor import Child, Supervisor, supervise
+from .cluster import Cluster, supervise
 
 NODES = 5
 NODES_MAX = 7
@@ -40,7 +41,7 @@ class Storm:
         seed: The seed that selects the nodes to which faults are applied.
     """
 
-    def __init__(self, supervisor: Supervisor, seed: int, profile: str) -> None:
+    def __init__(self, supervisor: Cluster, seed: int, profile: str) -> None:
         self._supervisor = supervisor
         self._rng = random.Random(seed)
         timings = PROFILES[profile]
@@ -75,11 +76,11 @@ class Storm:
         await self._supervisor.wait_healthy()
         self._supervisor.check(ended=False)
 
-    async def _load(self, child: Child) -> None:
+    async def _load(self, child: Member) -> None:
         await child.call("load", task="work", params={"ms": LOAD_MS}, gap=0.05, at_once=2)
         await child.call("delayed", task="other", params={}, count=20, first=0.1, last=3)
 
-    def _random_child(self) -> Child:
+    def _random_child(self) -> Member:
         return self._rng.choice(self._supervisor.living)
 
     async def _join(self) -> None:

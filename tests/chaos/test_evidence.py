@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.run_log import LogReader, LogWriter
+from tests.support.trials import TrialFailed
+
 from . import __main__ as command
-from .run_log import RUN_LOG, LogWriter
-from .supervisor import TrialFailed, supervise
+from .cluster import supervise
 
 
 async def trial(error: BaseException | None) -> None:
     async with supervise() as supervisor:
         supervisor.note("something")
-        LogWriter(supervisor.logs.folder, "n1").started("work", "j", 0, (1, 1))
+        LogWriter(supervisor.folder, "n1").accepted("work", ["j"], 0)
         if error is not None:
             raise error
 
@@ -32,7 +34,7 @@ def test_logs_are_kept_after_any_exception(
         asyncio.run(trial(error))
     (folder,) = tmp_path.iterdir()
     assert str(folder) in capsys.readouterr().out
-    assert "start work j n1" in (folder / RUN_LOG).read_text()
+    assert LogReader(folder).read().accepted["j"].enqueuer == "n1"
     assert "something" in (folder / "history").read_text()
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.trials import TrialFailed
+
 from . import distribution, guarantees, kills
-from .supervisor import TrialFailed
 
 
 @pytest.mark.release

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from .cluster import supervise
 from .storm import Storm
-from .supervisor import supervise
 
 pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(240)]
 

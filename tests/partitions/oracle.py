@@ -18,12 +18,12 @@ times come from `time.monotonic`, which the processes of one machine share.
 from __future__ import annotations
 
 import itertools
-import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
+
+from tests.support.run_log import Run
 
 from .lab import Cut
 
@@ -34,20 +34,6 @@ REPORT_DELAY_S = 1.0
 """Time after the end of a run during which its primary may not know the result yet."""
 SHOWN_COUNT = 5
 """Number of violations of each kind that are shown in full."""
-
-
-@dataclass(frozen=True, slots=True)
-class Run:
-    """One run of a task. `ended_s` is 0 if the run never finished."""
-
-    node: str
-    task: str
-    job: str
-    number: int
-    occurrence: int
-    token: tuple[int, int]
-    began_s: float
-    ended_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -71,32 +57,6 @@ class Observations:
     converged_at: list[float] = field(default_factory=list[float])
     kills: dict[str, float] = field(default_factory=dict[str, float])
     names: list[str] = field(default_factory=list[str])
-
-
-def read(record: Path) -> list[Run]:
-    """Read the runs that the tasks have recorded."""
-    ended: dict[tuple[str, str, tuple[int, int]], float] = {}
-    order: list[dict[str, Any]] = []
-    if record.exists():
-        for line in record.read_text(encoding="utf-8").splitlines():
-            entry = json.loads(line)
-            if entry["what"] == "began":
-                order.append(entry)
-            else:
-                ended[entry["node"], entry["job"], tuple(entry["token"])] = entry["at_s"]
-    return [
-        Run(
-            entry["node"],
-            entry["task"],
-            entry["job"],
-            entry.get("n", 0),
-            entry["number"],
-            (entry["token"][0], entry["token"][1]),
-            entry["at_s"],
-            ended.get((entry["node"], entry["job"], tuple(entry["token"])), 0.0),
-        )
-        for entry in order
-    ]
 
 
 def check(observations: Observations, runs: list[Run]) -> list[str]:

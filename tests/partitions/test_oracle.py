@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.run_log import Run
+
 from .lab import Cut
-from .oracle import Observations, Run, check, unfinished
+from .oracle import Observations, check, unfinished
 from .shapes import between
 
 NAMES = ["n1", "n2", "n3"]

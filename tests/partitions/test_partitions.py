@@ -18,7 +18,7 @@ from random import Random
 
 import pytest
 
-from tests.chaos.supervisor import trial_directory
+from tests.support.trials import trial_directory
 from zhero._model.schema.limits import PROFILES
 
 from .cluster import Cluster
@@ -89,10 +89,10 @@ async def run_partition(cluster: Cluster, lab: Lab, shape: str, rng: Random, spa
     cluster.load(0)
     await cluster.wait_answered(DRAINED_S)
     ends_s = time.monotonic() + DRAINED_S
-    while unfinished(cluster.observations, cluster.runs()) and time.monotonic() < ends_s:
+    while unfinished(*cluster.evidence()) and time.monotonic() < ends_s:
         await asyncio.sleep(0.1)
     await asyncio.sleep(CALM_S)
-    print(f"{description}: converged after {healed_s:.2f} s; {summary(cluster.observations, cluster.runs())}")
+    print(f"{description}: converged after {healed_s:.2f} s; {summary(*cluster.evidence())}")
     return description
 
 
@@ -108,7 +108,7 @@ def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, 
     async def main(folder: Path) -> None:
         async with Cluster(folder, lab, profile=PROFILE) as cluster:
             await run_partition(cluster, lab, shape, rng, span_s)
-            violations = check(cluster.observations, cluster.runs())
+            violations = check(*cluster.evidence())
             assert not violations, "\n".join(violations)
 
     with trial_directory("partitions") as folder:
@@ -126,11 +126,10 @@ def test_minority_side_starts_no_jobs_in_majority_mode(number: int, lab: Lab) ->
     async def main(folder: Path) -> None:
         async with Cluster(folder, lab, profile=PROFILE, partition="majority") as cluster:
             description = await run_partition(cluster, lab, "halves", rng, SPLIT_S if ROUNDS else SPLIT_SHORT_S)
-            minority, runs = description.partition(" | ")[0].split(), cluster.runs()
-            violations = check(cluster.observations, runs) + check_majority(
-                cluster.observations, runs, minority, fence_s
-            )
-            (cut,) = cluster.observations.cuts
+            minority = description.partition(" | ")[0].split()
+            observations, runs = cluster.evidence()
+            violations = check(observations, runs) + check_majority(observations, runs, minority, fence_s)
+            (cut,) = observations.cuts
             if not any(run.node not in minority and cut.until_s - 2 < run.began_s < cut.until_s for run in runs):
                 violations.append("the larger side stopped working")
             assert not violations, "\n".join(violations)

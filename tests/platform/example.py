@@ -12,8 +12,9 @@ import sys
 import urllib.parse
 from pathlib import Path
 
+from tests.support.supervisor import ROOT
+
 from .rig import manifests
-from .rig.cluster import ROOT
 from .rig.instance import REQUEST_S, Instance
 from .rig.pods import PATH, Pods
 from .rig.waiting import holds_within, wait_for

@@ -1,31 +1,11 @@
-"""Read the event file of a run, and answer the questions that several checks share."""
+"""Answer the questions about the run log that several checks share."""
 
-import json
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf
-from types import SimpleNamespace
 
 REPORT_S = 3.0
 """A run that ended this shortly before a fault may not have been reported to another node yet."""
-
-
-class EventReader:
-    """Reads the complete lines of an event file that is still growing."""
-
-    def __init__(self, path):
-        self._path = path
-        self._offset = 0
-        self._events = []
-
-    def read(self):
-        with self._path.open("rb") as file:
-            file.seek(self._offset)
-            data = file.read()
-        complete = data[: data.rfind(b"\n") + 1]
-        self._offset += len(complete)
-        self._events += [SimpleNamespace(**json.loads(line)) for line in complete.splitlines()]
-        return list(self._events)
 
 
 @dataclass

@@ -8,9 +8,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from tests.support.supervisor import ROOT
+
 from .findings import Finding
 from .rig import pods
-from .rig.cluster import ROOT
 from .scenarios import SCENARIOS
 from .verdict import Verdict, judge
 

@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.run_log import EventReader
+
 from .findings import Known
-from .history import EventReader
 from .scenarios import SCENARIOS
 from .verdict import judge
 
@@ -218,10 +219,10 @@ def test_event_reader_returns_a_line_only_when_the_line_is_complete(tmp_path):
     file = tmp_path / "events.jsonl"
     file.write_text('{"at": 1}\n{"at"')
     reader = EventReader(file)
-    assert [entry.at for entry in reader.read()] == [1]
+    assert [entry.at for entry in reader.read_new()] == [1]
     with file.open("a") as stream:
         stream.write(": 2}\n")
-    assert [entry.at for entry in reader.read()] == [1, 2]
+    assert [entry.at for entry in reader.read_new()] == [2]
 
 
 @pytest.mark.parametrize(("suspect", "kinds"), [("e112", ["alarm"]), ("b87d", ["alarm", "error"])])

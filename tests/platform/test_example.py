@@ -8,11 +8,11 @@ import sys
 
 import pytest
 
+from tests.support.supervisor import ROOT
 from zhero._system.units import parse_size
 
 from .example import MANIFESTS, WORKDIR
 from .rig import manifests, pods
-from .rig.cluster import ROOT
 from .rig.manifests import COMPOSE, FOLDER, KUBERNETES, resource
 from .runner import TRIAL_S, pods_unavailable
 

@@ -4,9 +4,11 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support.run_log import RUN_LOG, EventReader
+
 from .checks import check
 from .findings import Expectations, Finding
-from .history import EventReader, History
+from .history import History
 
 EXAMPLES_COUNT = 4
 
@@ -50,7 +52,7 @@ class Verdict:
 def judge(title, scenario, logs):
     """Check the event file and the output of the servers in the folder `logs`."""
     output = {file.stem: file.read_text(errors="replace") for file in logs.glob("*.out")}
-    history = History(EventReader(logs / "events.jsonl").read(), output)
+    history = History(EventReader(logs / RUN_LOG).read_new(), output)
     began = history.time_of("begin", history.time_of("aborted", 0.0))
     findings = check(
         history, Expectations(scenario.gap_s, scenario.warnings, scenario.prompt, scenario.loss, scenario.keeps_history)

@@ -14,13 +14,12 @@ from pathlib import Path
 
 import zhero
 from tests.support import processes
+from tests.support.supervisor import ROOT, Process
 from tests.support.waiting import PATIENCE_S, until_sync
 from zhero._system.os.processes import exists
 
 if sys.platform == "win32":
     from zhero._system.os.windows_processes import JobObject
-
-ROOT = Path(__file__).parents[2]
 
 _SEND_CONSOLE_EVENT = """
 import ctypes, signal, sys
@@ -33,28 +32,18 @@ sys.exit(0 if kernel.GenerateConsoleCtrlEvent(int(sys.argv[2]), 0) else 2)
 _BREAK_FILE = Path("ctrl-break")
 
 
-class Console:
+class Console(Process):
     """A running Python program. Its output goes to the file `console.log`."""
 
     def __init__(self, *arguments: str) -> None:
-        self._log = Path("console.log")
+        log = Path("console.log")
+        log.write_bytes(b"")
         environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1"}
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(
-                [sys.executable, *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                start_new_session=True,
-                creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),  # a new console that is not shown
-            )
+        flags = getattr(subprocess, "CREATE_NO_WINDOW", 0)  # a new console that is not shown
+        super().__init__("console", [sys.executable, *arguments], log, cwd=None, env=environment, creationflags=flags)
+        self.process = self.popen
         if sys.platform == "win32":
-            self._job = JobObject(self.process.pid)
-
-    @property
-    def output(self) -> str:
-        return self._log.read_text(errors="replace")
+            self._job = JobObject(self.popen.pid)
 
     def wait_for(self, text: str, count: int = 1) -> None:
         until_sync(lambda: self.output.count(text) >= count, f"the output lacks {text!r}", timeout_s=2 * PATIENCE_S)
@@ -63,21 +52,20 @@ class Console:
         """Send "ctrl-c" or "ctrl-break" to all processes of the console. On Unix, the latter stands for SIGTERM."""
         if sys.platform == "win32":
             event = signal.CTRL_C_EVENT if key == "ctrl-c" else signal.CTRL_BREAK_EVENT
-            command = [sys.executable, "-c", _SEND_CONSOLE_EVENT, str(self.process.pid), str(int(event))]
+            command = [sys.executable, "-c", _SEND_CONSOLE_EVENT, str(self.popen.pid), str(int(event))]
             if (code := subprocess.run(command, check=False).returncode) == 2 and key == "ctrl-break":
                 _BREAK_FILE.touch()  # Wine cannot send this event; see `imitate_ctrl_break`.
             else:
                 assert code == 0
         else:
-            os.killpg(self.process.pid, signal.SIGINT if key == "ctrl-c" else signal.SIGTERM)
+            self.signal_group(signal.SIGINT if key == "ctrl-c" else signal.SIGTERM)
 
     def kill(self) -> None:
         if sys.platform == "win32":
             self._job.kill()
         else:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
+            self.signal_group(signal.SIGKILL)
+        self.popen.wait()
 
 
 @contextlib.contextmanager

@@ -2,21 +2,20 @@
 
 import contextlib
 import itertools
-import json
 import os
 import random
 import signal
 import sys
 import threading
 import time
-from pathlib import Path
 
-from ..history import EventReader
+from tests.support.run_log import RUN_LOG, EventReader, append_events
+from tests.support.supervisor import ROOT
+
 from .instance import Instance
 from .servers import PROGRAMS
 from .waiting import Aborted, holds_within, wait_for
 
-ROOT = Path(__file__).parents[3]
 GRACE_S = 60.0
 """The time between SIGTERM and SIGKILL. It is generous, so that a busy machine does not turn a stop into a kill."""
 THROTTLE_S = 0.45
@@ -37,19 +36,19 @@ class Cluster:
         self._numbers = itertools.count(1)
         self._stops = []
         self._lock = threading.Lock()
-        self._file = folder / "logs" / "events.jsonl"
+        self._file = folder / "logs" / RUN_LOG
         self._file.parent.mkdir()
         self._file.touch()
         self._reader = EventReader(self._file)
+        self._events = []
 
     def record(self, event, **fields):
-        line = json.dumps({"event": event, "at": time.monotonic(), "process": "", **fields})
-        with self._file.open("ab", buffering=0) as file:
-            file.write(line.encode() + b"\n")
+        append_events(self._file, event, "", fields)
 
     def events(self, kind=None):
         with self._lock:
-            return [event for event in self._reader.read() if kind in (None, event.event)]
+            self._events += self._reader.read_new()
+            return [event for event in self._events if kind in (None, event.event)]
 
     # Looking at the instances
 
@@ -112,7 +111,7 @@ class Cluster:
         environment = {
             "PATH": os.environ.get("PATH", ""),
             "HOME": str(self.folder),
-            "PYTHONPATH": f"{code}:{placement.env['SHOP_CODE']}",
+            "PYTHONPATH": f"{code}:{placement.env['SHOP_CODE']}:{ROOT}",  # ROOT has the module of the run log
             "PYTHONUNBUFFERED": "1",
             "SHOP_ADDRESS": f"{placement.host}:{placement.port}",
             "SHOP_EVENTS": str(self._file),

@@ -4,11 +4,11 @@ import contextlib
 import http.client
 import json
 import os
-import signal
-import subprocess
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from tests.support.supervisor import Process, send_signal
 
 REQUEST_S = 60.0
 
@@ -54,28 +54,16 @@ class Instance:
         self._process = None
 
     def start(self, command, env, output):
-        with output.open("ab") as file:
-            self._process = subprocess.Popen(
-                [*self.placement.wrapper, *command],
-                cwd=self.placement.folder,
-                env=env,
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
-                start_new_session=True,
-            )
+        command = [*self.placement.wrapper, *command]
+        self._process = Process(self.name, command, output, cwd=self.placement.folder, env=env)
 
     @property
     def exit_code(self):
-        return self._process.poll()
+        return self._process.exit_code
 
     def pids(self):
         """Return the ids of the server and its descendants, the server first."""
-        found = [self._process.pid] if self.exit_code is None else []
-        for pid in found:
-            with contextlib.suppress(OSError):  # the process has just exited
-                for file in Path(f"/proc/{pid}/task").glob("*/children"):
-                    found += map(int, file.read_text().split())
+        found = self._process.pids()
         return found[1:] if self.placement.wrapper else found
 
     def cpu_s(self):
@@ -87,19 +75,14 @@ class Instance:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def signal_server(self, number):
-        _send(self.pids()[:1], number)
+        send_signal(self.pids()[:1], number)
 
     def signal_all(self, number):
-        _send(self.pids(), number)
+        send_signal(self.pids(), number)
 
     def kill(self):
         """Kill the server with all its descendants."""
-        pids = self.pids()
-        if self.exit_code is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-        _send(pids, signal.SIGKILL)
-        self._process.wait()
+        self._process.kill()
 
     def get(self, path):
         """Send a request. Return the decoded reply, or None after an error status, which the application records.
@@ -118,9 +101,3 @@ class Instance:
         finally:
             self.requests.discard(threading.current_thread())
             connection.close()
-
-
-def _send(pids, number):
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)

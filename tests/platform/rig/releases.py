@@ -2,7 +2,7 @@
 
 import subprocess
 
-from .cluster import ROOT
+from tests.support.supervisor import ROOT
 
 PREVIOUS_RELEASE = "e3f651d9"
 

@@ -1,4 +1,4 @@
-"""Append events to the file that the checker reads.
+"""Append events to the run log, which the checker reads.
 
 Each recorded event includes the rules that apply to it, so the checker needs no change for these rules:
 
@@ -10,11 +10,12 @@ Each recorded event includes the rules that apply to it, so the checker needs no
 """
 
 import contextlib
-import json
 import logging
 import os
 import time
 import uuid
+
+from tests.support.run_log import append_events
 
 
 class PlannedFailure(Exception):
@@ -27,10 +28,7 @@ def process():
 
 
 def record(event, **fields):
-    """Append one event in a single write, so that lines of different processes never mix."""
-    line = json.dumps({"event": event, "at": time.monotonic(), "process": process(), **fields})
-    with open(os.environ["SHOP_EVENTS"], "ab", buffering=0) as file:
-        file.write(line.encode() + b"\n")
+    append_events(os.environ["SHOP_EVENTS"], event, process(), fields)
 
 
 @contextlib.contextmanager

@@ -7,21 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from .run_log import ENQUEUE_LOG, RUN_LOG, Fault, LogReader, check_logs
+from tests.support.run_log import RUN_LOG, LogReader, append_events
+from tests.support.supervisor import Fault
+
+from .checker import check_logs
 
 KILLED = {"n1": [Fault(20.0)]}
 
 
 def violation_kinds(folder: Path, runs: str, faults: Mapping[str, Sequence[Fault]], enqueued: str = "j") -> list[str]:
     """Return the kinds of violation in `runs` of job `j`, accepted at time 9. A run is `node start end attempt`."""
-    lines: list[str] = []
+    log = folder / RUN_LOG
     for run in runs.split(", "):
         node, started, ended, attempt = run.split()
-        lines.append(f"start work j {node} 0 1 {attempt} {started}")
+        fields = {"task": "work", "job": "j", "token": (1, int(attempt)), "occurrence": 0, "number": 0}
+        append_events(log, "start", node, {**fields, "at": float(started)})
         if ended != "-":
-            lines.append(f"end work j {node} 0 1 {attempt} {ended}")
-    (folder / RUN_LOG).write_text("\n".join(lines) + "\n")
-    (folder / ENQUEUE_LOG).write_text("".join(f"accepted work {job} n9 9 9 0\n" for job in enqueued.split()))
+            append_events(log, "end", node, {**fields, "at": float(ended)})
+    append_events(log, "accepted", "n9", {"task": "work", "job": enqueued, "called_at_s": 9, "at": 9, "run_in_s": 0})
     found = check_logs(LogReader(folder).read(), faults, enqueuers_faulted=False).violations
     return [violation.partition(":")[0] for violation in found]
 
