@@ -16,7 +16,7 @@
 #   make demo                 run three nodes under load and kill two of them, without losing a job
 #   make sim SEEDS=n          run `make failed`, then n simulations with faults
 #   make failed               run the simulation seeds that have failed in the past
-#   make properties TIMES=n   run the property tests with n times as many examples, chosen at random
+#   make properties TIMES=n   run the property tests with n times their full number of examples, chosen at random
 #   make model EXAMPLES=n     compare a node with the reference model of the queue in n examples; SEED=n
 #   make mutations SEEDS=n    break the core in one line at a time, and check that one of n simulations detects it
 #   make chaos ROUNDS=n       run n rounds of kills and other faults on real processes
@@ -162,7 +162,7 @@ failed: $(INSTALLED)
 	@$(BIN)/python -m tests.sim --failed
 
 properties: $(INSTALLED)
-	ZHERO_TIMES=$(TIMES) $(PYTEST) tests/property
+	ZHERO_TIMES=$(TIMES) $(PYTEST) $(PARALLEL) --timeout 1800 tests/property
 
 model: EXAMPLES = 2000
 model: SEED = 1

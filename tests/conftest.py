@@ -1,4 +1,4 @@
-"""Setup for all tests: a private runtime directory, a check for leaks, and the option `--release-part`."""
+"""Setup for all tests: a private runtime directory, checks for leaks, and the option `--release-part`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.release import PYTEST_PARTS, part_of
+from tests.release import PYTEST_PARTS, ROOT, part_of
 from zhero._api.tasks.running_nodes import outbox_tasks
 
 pytest.register_assert_rewrite("tests.support")
@@ -109,6 +109,16 @@ def own_runtime_dir(nothing_left_running: None, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("ZHERO_DATA_DIR", "none")
     yield path
     shutil.rmtree(path, ignore_errors=True)
+
+
+@pytest.fixture(autouse=True)
+def no_journal_in_checkout() -> Iterator[None]:
+    """Fail a test during which a node creates its default journal in the checkout."""
+    folder = ROOT / ".zhero"
+    existed = folder.exists()
+    yield
+    if not existed and folder.exists():
+        pytest.fail(f"this test or one beside it has created {folder}: change to `tmp_path` before starting a node")
 
 
 @pytest.fixture(autouse=True)

@@ -35,7 +35,7 @@ MUTATIONS = ("mutations-1", "mutations-2")
 PARALLEL_PARTS = ("unit", *INTEGRATION, *SIMULATION)
 ALONE_PARTS = ("chaos", "partitions", *PLATFORM)
 PYTEST_PARTS = (*PARALLEL_PARTS, *ALONE_PARTS)
-PARTS = (*PYTEST_PARTS, "failed-seeds", *MUTATIONS, "fuzz", "lowest-integrations", "windows")
+PARTS = (*PYTEST_PARTS, "properties", "failed-seeds", *MUTATIONS, "fuzz", "lowest-integrations", "windows")
 
 
 def part_of(test_id: str, *, is_alone: bool) -> str:
@@ -71,6 +71,8 @@ def arguments_of(part: str, workers: int) -> list[str]:
         from tests.mutations.__main__ import MUTATIONS as NAMES
 
         return ["-m", "tests.mutations", *NAMES[MUTATIONS.index(part) :: len(MUTATIONS)]]
+    if part == "properties":
+        return ["-c", "import os; os.execlp('make', 'make', 'properties', 'TIMES=1')"]
     if part == "lowest-integrations":  # It needs an environment of its own, which make creates.
         return ["-c", "import os; os.execlp('make', 'make', 'test-lowest-integrations')"]
     return ["-m", "tests.sim", "--failed"] if part == "failed-seeds" else ["-m", f"tests.{part}"]

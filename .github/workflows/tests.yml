@@ -97,6 +97,7 @@ jobs:
           - platform-1
           - platform-2
           - platform-3
+          - properties
           - failed-seeds
           - mutations-1
           - mutations-2

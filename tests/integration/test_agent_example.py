@@ -10,12 +10,12 @@ import pytest
 
 from zhero.testing import TestNode
 
-pytest.importorskip("pydantic_ai")
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 
 @pytest.fixture
 def app(monkeypatch):
+    pytest.importorskip("pydantic_ai")  # Not at the top, because every worker would spend two seconds on it.
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples" / "agent")
     monkeypatch.delitem(sys.modules, "app", raising=False)
     monkeypatch.setattr(importlib.import_module("stand_in"), "WORD_S", 0)

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(params=["container", "Heroku"])
 def vanishing(request, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(host, "is_test", lambda: False)
     if request.param == "Heroku":
         monkeypatch.setenv("DYNO", "web.1")

@@ -1,12 +1,14 @@
 """Settings for the number of examples in property tests.
 
-By default the examples are deterministic, so a test fails only because of a change. `make properties TIMES=20` runs
-twenty times as many examples, drawn at random, and prints how to reproduce a failure.
+By default a test runs a quarter of its examples. They are deterministic, so it fails only because of a change. The
+release tier runs the full number, and `make properties TIMES=20` twenty times as many. Both draw them at random, and
+print how to reproduce a failure.
 """
 
 from __future__ import annotations
 
 import os
+from math import ceil
 
 from hypothesis import settings
 
@@ -15,6 +17,7 @@ TIMES = int(os.environ.get("ZHERO_TIMES", "0"))
 
 
 def search_settings(examples: int, steps: int | None = None) -> settings:
-    """Return hypothesis settings with this number of examples and, for a state machine, of steps."""
-    base = settings(max_examples=examples * max(1, TIMES), derandomize=not TIMES, print_blob=bool(TIMES))
+    """Return hypothesis settings for this full number of examples and, for a state machine, of steps."""
+    count = examples * TIMES or ceil(examples / 4)
+    base = settings(max_examples=count, derandomize=not TIMES, print_blob=bool(TIMES))
     return base if steps is None else settings(base, stateful_step_count=steps)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import fields, is_dataclass, replace
 from enum import EnumType
+from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -18,6 +19,7 @@ from zhero._model.schema.records import JobRecord
 from zhero._model.schema.values import JobInfo, JobState, Status
 
 
+@cache  # The same records occur in many messages.
 def values(hint: Any) -> st.SearchStrategy[Any]:
     """Return a strategy for the values of a type hint, within the bounds of the wire format."""
     origin, args = get_origin(hint), get_args(hint)

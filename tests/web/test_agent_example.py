@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,7 @@ from tests.support.web_server import environment
 
 from .harness import MARKS, PATIENCE_S
 
-pytest.importorskip("pydantic_ai")
-pytestmark = MARKS
+pytestmark = [*MARKS, pytest.mark.skipif(not find_spec("pydantic_ai"), reason="pydantic_ai is not installed")]
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "agent"
 ANSWERED = "the model has answered: "
