@@ -1,9 +1,8 @@
 """The process's limit on open file descriptors."""
 
 import contextlib
+import os
 import sys
-
-import psutil
 
 
 def descriptor_limit() -> int | None:
@@ -31,7 +30,7 @@ def raise_descriptor_limit(count: int) -> None:
 
 def open_descriptor_count() -> int | None:
     """Return the number of open descriptors, or None if they cannot be listed."""
-    if sys.platform != "win32":
-        with contextlib.suppress(psutil.Error, OSError):
-            return psutil.Process().num_fds()
-    return None
+    try:
+        return len(os.listdir("/dev/fd"))
+    except OSError:
+        return None

@@ -16,9 +16,9 @@ def resident_bytes() -> int:
     try:
         return psutil.Process().memory_info().rss
     except psutil.Error, OSError:  # A job may have used up the file descriptors.
-        if sys.platform != "linux":
-            raise
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+        if sys.platform == "linux":
+            return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+        raise
 
 
 def wait_count() -> int | None:
