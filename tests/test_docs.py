@@ -1,18 +1,15 @@
 """Check the documentation against the code.
 
 In the manual, the generated tables, commands, routes and profiles must match the code, and every link must resolve. In
-`docs/internals/`, every test that a page names must exist, and every limit in `bounds.md` must have its value.
+`docs/internals/`, every file that a page names must exist. Every limit in the code has a docstring.
 """
 
 from __future__ import annotations
 
-import importlib
 import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-
-import pytest
 
 from tests.reference_tables import dashboard_routes, descriptions_in, outdated_pages
 from tests.support.docstrings import definition_of
@@ -22,62 +19,8 @@ from zhero._model.schema.limits import PROFILES, Limits
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"
 README = DOCS.parent / "README.md"
-REQUIREMENTS = DOCS / "internals" / "requirements.md"
-FAULTS = DOCS / "internals" / "faults.md"
-THREAT_MODEL = DOCS / "internals" / "threat-model.md"
-BOUNDS = DOCS / "internals" / "bounds.md"
 
 PAGES = sorted(DOCS.rglob("*.md"))
-
-REQUIREMENT_IDS = [str(number) for number in (*range(1, 49), 58, 61, 62)]
-PITFALL_IDS = [f"T{number}" for number in (*range(1, 34), "9b", "9c", "13b", "15b", "15c", "15d", "15e")]
-
-CROSS_REFERENCES = ("rows 11 to 13",)
-"""Text that a row may contain instead of the name of a test."""
-
-
-def rows_with_tests(text: str) -> Iterator[list[str]]:
-    """Yield the cells of each row of the tables whose last column is headed "tests"."""
-    has_tests_column = False
-    for line in text.splitlines():
-        cells = [cell.strip() for cell in line.strip().strip("|").split("|")]
-        if not line.startswith("|"):
-            has_tests_column = False
-        elif cells[-1] == "tests":
-            has_tests_column = True
-        elif has_tests_column and not set(cells[0]) <= set("-"):
-            yield cells
-
-
-def find_broken_rows(text: str) -> list[str]:
-    """Return a message for each test that a table names but that does not exist, and for each row without a test."""
-    problems: list[str] = []
-    for cells in rows_with_tests(text):
-        tests = re.findall(r"`([^`]+)`", cells[-1])
-        if not [test for test in tests if test.endswith((".py", ".txt")) or "::" in test]:
-            if not any(reference in cells[-1] for reference in CROSS_REFERENCES):
-                problems.append(f"{cells[0]}: names no test")
-            continue
-        problems += [f"{cells[0]}: there is no {test}" for test in tests if not exists(test)]
-    return problems
-
-
-def named_test_files(text: str) -> list[str]:
-    """Return the test files that a text names in backticks, relative to `tests/`."""
-    return re.findall(r"`(?:tests/)?((?:\w+/)*test_\w+\.py)`", text)
-
-
-def exists(test: str) -> bool:
-    """Return whether a test id (`file::function`), a test file or a transcript exists under `tests/`."""
-    name, _, function = test.partition("::")
-    file = TESTS / name
-    if not file.is_file():
-        return False
-    if file.suffix == ".txt":
-        return not function
-    source = file.read_text(encoding="utf-8")
-    defined = re.findall(r"(?m)^(?:async )?def (test_\w+)\(", source)
-    return function in defined if function else bool(defined) or "TestCase" in source
 
 
 # --- the manual ---------------------------------------------------------------------------------------------------
@@ -177,38 +120,18 @@ def test_every_page_that_the_source_names_exists() -> None:
 # --- the pages for contributors -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("page", [REQUIREMENTS, THREAT_MODEL], ids=lambda page: page.stem)
-def test_every_test_named_in_a_documentation_table_exists(page: Path) -> None:
-    text = page.read_text(encoding="utf-8")
-    assert list(rows_with_tests(text))
-    assert find_broken_rows(text) == []
-
-
-def test_every_test_file_on_the_faults_page_exists() -> None:
-    files = named_test_files(FAULTS.read_text(encoding="utf-8"))
-    assert files
-    assert [file for file in files if not exists(file)] == []
-
-
-def test_every_section_about_fault_handling_in_the_manual_names_a_test_file() -> None:
-    section = FAULTS.read_text(encoding="utf-8").partition("\n## Behaviour under faults\n")[2].partition("\n## ")[0]
-    topics = section.split("\n### ")[1:]
-    assert topics
-    assert [topic.splitlines()[0] for topic in topics if not named_test_files(topic)] == []
-
-
-def test_requirements_page_lists_each_requirement_and_known_pitfall_exactly_once() -> None:
-    rows = rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))
-    listed = [row for cells in rows for row in cells[0].split(", ")]
-    assert [row for row in (*REQUIREMENT_IDS, *PITFALL_IDS) if listed.count(row) != 1] == []
-
-
-def test_requirements_page_names_every_test_in_the_semantics_test_file() -> None:
-    """`test_semantics.py` exists only to verify the requirements, so the page must name each of its tests."""
-    file = TESTS / "integration" / "test_semantics.py"
-    names = re.findall(r"^def (test_\w+)", file.read_text(encoding="utf-8"), re.MULTILINE)
-    text = REQUIREMENTS.read_text(encoding="utf-8")
-    assert [name for name in names if f"`integration/test_semantics.py::{name}`" not in text] == []
+def test_every_file_that_a_page_for_contributors_names_exists() -> None:
+    files = [
+        f"/{file.relative_to(DOCS.parent)}"
+        for root in ("zhero", "tests", "bench")
+        for file in (DOCS.parent / root).rglob("*.py")
+    ]
+    pages = [*DOCS.glob("internals/*.md"), DOCS.parent / "CONTRIBUTING.md", DOCS.parent / "bench/performance.md"]
+    named = [(page, name) for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text(encoding="utf-8"))]
+    assert named
+    assert [
+        f"{page.name}: {name}" for page, name in named if not any(file.endswith(f"/{name}") for file in files)
+    ] == []
 
 
 def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -> None:
@@ -221,8 +144,6 @@ def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -
         assert f"up to {profile.suspicion_max} times as long" in " ".join(text.split())
 
 
-BOUND_ROW = re.compile(r"^\| [^|]+ \| ([\d,]+)(?: (\w+))? \| `([\w.]+)` \| [^|]+ \|$", re.MULTILINE)
-UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
 UNLISTED_BOUNDS = {
     # batching of the node's own work
     "_core.dispatch.primary.balancing.LEAD_MAX_COUNT",
@@ -239,29 +160,7 @@ UNLISTED_BOUNDS = {
     "_cli.",
     "testing.EVENTS_MAX_COUNT",
 }
-"""Prefixes of the constants that need no docstring and no row in `bounds.md`, because they limit no external input."""
-
-
-def documented_bounds() -> dict[str, int]:
-    """Return the value of each constant according to `bounds.md`, with durations in milliseconds."""
-    text = BOUNDS.read_text(encoding="utf-8")
-    found = {name: int(number.replace(",", "")) * UNITS[unit] for number, unit, name in BOUND_ROW.findall(text)}
-    rows = [line for line in text.splitlines() if line.startswith("| ") and not line.startswith("| resource |")]
-    assert len(found) == len(rows), "bounds.md has a row that is duplicated or cannot be parsed"
-    return found
-
-
-def bound_in_code(name: str) -> int:
-    module, _, constant = name.rpartition(".")
-    if module == "_model.schema.limits.Limits":
-        return int(getattr(Limits(), constant))
-    value = getattr(importlib.import_module(f"zhero.{module}"), constant)
-    return round(value * 1000) if constant.endswith("_S") else int(value)
-
-
-def test_documented_bounds_match_the_code() -> None:
-    documented = documented_bounds()
-    assert documented == {name: bound_in_code(name) for name in documented}
+"""Prefixes of the constants that need no docstring, because they limit no external input."""
 
 
 def test_every_size_or_count_limit_in_the_code_is_documented() -> None:
@@ -272,23 +171,5 @@ def test_every_size_or_count_limit_in_the_code_is_documented() -> None:
         module = ".".join(file.relative_to(package).with_suffix("").parts)
         names = re.findall(r"^(\w+_MAX_(?:COUNT|BYTES|LENGTH))\b.*=", file.read_text(encoding="utf-8"), re.MULTILINE)
         without_docstring |= {f"{module}.{name}" for name in names if not definition_of(f"zhero.{module}", name)[1]}
-    documented = documented_bounds()
-    missing = [name for name in without_docstring - documented.keys() if not name.startswith(tuple(UNLISTED_BOUNDS))]
+    missing = [name for name in without_docstring if not name.startswith(tuple(UNLISTED_BOUNDS))]
     assert sorted(missing) == []
-
-
-@pytest.mark.parametrize(
-    ("tests", "problem"),
-    [
-        ("`unit/runtime/test_clock.py::test_missing`", "there is no unit/runtime/test_clock.py::test_missing"),
-        ("`unit/test_missing.py`", "there is no unit/test_missing.py"),
-        ("`conversations/missing.txt`", "there is no conversations/missing.txt"),
-        ("`conversations/all.txt` `conversations/al.txt`", "there is no conversations/al.txt"),
-        ("`unit/runtime/test_clock.py::real_clock`", "there is no unit/runtime/test_clock.py::real_clock"),
-        ("later", "names no test"),
-        ("", "names no test"),
-    ],
-)
-def test_documentation_table_row_that_names_no_existing_test_is_reported(tests: str, problem: str) -> None:
-    text = f"| row | what | tests |\n|---|---|---|\n| 7 | it works | {tests} |\n"
-    assert find_broken_rows(text) == [f"7: {problem}"]

@@ -1,4 +1,4 @@
-"""End-to-end tests of the public API on one node. Section titles refer to the rows of `requirements.md`."""
+"""End-to-end tests of the public API on one node."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def types_of(value: Any) -> Any:
     return type(value)
 
 
-# --- rows 4 and 20: inline runs ---------------------------------------------------------------------------------------
+# --- inline runs ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("scope", ["any", "all"])
@@ -107,7 +107,7 @@ def test_running_a_task_inline_changes_no_queue_or_schedule(scope: Any) -> None:
     asyncio.run(main())
 
 
-# --- row 6 and T22: runAction -------------------------------------------------------------------------------------
+# --- runAction --------------------------------------------------------------------------------------------------------
 
 
 def test_job_fails_if_the_requested_function_is_unknown_or_raises_an_exception(
@@ -137,7 +137,7 @@ def test_job_fails_if_the_requested_function_is_unknown_or_raises_an_exception(
     assert len([item for item in caplog.records if item.levelno == logging.ERROR]) == 3
 
 
-# --- row 14 -------------------------------------------------------------------------------------------------------
+# --- tasks without a schedule -----------------------------------------------------------------------------------------
 
 
 def test_task_without_the_frequency_option_gets_no_schedule() -> None:
@@ -155,7 +155,7 @@ def test_task_without_the_frequency_option_gets_no_schedule() -> None:
     asyncio.run(main())
 
 
-# --- rows 19 and T28: an accepted job is stored -----------------------------------------------------------------------
+# --- an accepted job is stored ----------------------------------------------------------------------------------------
 
 
 def test_enqueue_raises_when_node_is_full_or_not_running() -> None:
@@ -174,7 +174,7 @@ def test_enqueue_raises_when_node_is_full_or_not_running() -> None:
     asyncio.run(main())
 
 
-# --- row 21 and T18: arguments ----------------------------------------------------------------------------------------
+# --- arguments --------------------------------------------------------------------------------------------------------
 
 
 def test_arguments_keep_their_values_and_types_however_the_task_is_run() -> None:
@@ -223,7 +223,7 @@ def test_error_for_an_unserializable_argument_names_the_argument(invalid: Any) -
     asyncio.run(main())
 
 
-# --- row 22 and T12: run_at ---------------------------------------------------------------------------------------
+# --- run_at -----------------------------------------------------------------------------------------------------------
 
 
 def test_job_whose_due_time_is_in_the_past_runs_immediately() -> None:
@@ -258,7 +258,7 @@ def test_job_never_starts_before_its_due_time() -> None:
     assert all(at >= run_at for run_at, at in started.items()), started
 
 
-# --- row 23: toAnnounce -------------------------------------------------------------------------------------------
+# --- toAnnounce -------------------------------------------------------------------------------------------------------
 
 
 def test_only_errors_are_logged_for_a_job_whose_announce_option_is_false(caplog: pytest.LogCaptureFixture) -> None:
@@ -333,7 +333,7 @@ def test_failures_are_logged_at_warning_level_and_above(caplog: pytest.LogCaptur
     assert "ValueError: no luck" in failed.getMessage()
 
 
-# --- row 24: success ----------------------------------------------------------------------------------------------
+# --- success ----------------------------------------------------------------------------------------------------------
 
 
 def test_job_succeeds_on_any_return_value_and_fails_on_any_exception() -> None:
@@ -368,7 +368,7 @@ def test_job_succeeds_on_any_return_value_and_fails_on_any_exception() -> None:
     asyncio.run(main())
 
 
-# --- row 25: api.log ----------------------------------------------------------------------------------------------
+# --- api.log ----------------------------------------------------------------------------------------------------------
 
 
 def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) -> None:
@@ -397,7 +397,7 @@ def test_task_can_log_with_severity_or_colour(caplog: pytest.LogCaptureFixture) 
         assert vars(record)["colour"] == how
 
 
-# --- rows 26 to 28: inspection ------------------------------------------------------------------------------------
+# --- inspection -------------------------------------------------------------------------------------------------------
 
 
 def test_queue_lengths_match_the_job_list() -> None:
@@ -432,7 +432,7 @@ async def processing(node: zhero.Node, count: int) -> bool:
     return await job_count(node, "processing") == count
 
 
-# --- rows 29 and 36 -----------------------------------------------------------------------------------------------
+# --- nodes without workers --------------------------------------------------------------------------------------------
 
 
 def test_node_without_workers_accepts_jobs_but_runs_none() -> None:
@@ -469,7 +469,7 @@ def test_identical_jobs_are_not_deduplicated_by_default() -> None:
     assert runs == 12
 
 
-# --- row 30: a blocked loop ---------------------------------------------------------------------------------------
+# --- a blocked loop ---------------------------------------------------------------------------------------------------
 
 
 def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixture) -> None:
@@ -497,7 +497,7 @@ def test_job_that_blocks_the_loop_is_named_in_log(caplog: pytest.LogCaptureFixtu
     assert "event loop resumed" in second
 
 
-# --- row 31 and T1 ------------------------------------------------------------------------------------------------
+# --- periodic tasks ---------------------------------------------------------------------------------------------------
 
 
 def test_periodic_tasks_that_share_one_worker_never_run_too_early() -> None:

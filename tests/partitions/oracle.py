@@ -1,6 +1,6 @@
 """A black-box checker: it compares the answers that callers got with the runs that tasks recorded.
 
-It checks these guarantees, numbered as in `docs/internals/faults.md`:
+It checks these guarantees, numbered as in `docs/internals/failover.md`:
 
     P1  Every accepted job has run to completion once the cluster has converged.
     P2  A job runs again only if its worker was killed during the run, or if a partition separated its primary, its

@@ -1,7 +1,7 @@
 """Run an application that uses every feature under real servers, deploy and disturb it, and check what happened.
 
 Each run prints one verdict: PASS, FAIL, SKIP, or KNOWN if it had only failures that its scenario declares.
-The exit code is 1 if any run failed. See docs/internals/platform-test.md.
+The exit code is 1 if any run failed. See docs/internals/testing.md.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Seeds that have violated an invariant in the past. `python -m tests.sim --failed` runs them all again.
 
 Every seed here must pass. Do not add seeds: a seed stops reproducing its failure when the code changes. Reduce a new
-failure to a scripted scenario instead (see "When a seed fails" in docs/internals/simulator.md).
+failure to a scripted scenario instead (see "When a seed fails" in docs/internals/testing.md).
 
 A seed is stored with the disks and the features with which it failed, so that it keeps its cluster, limits, faults and
 kinds of calls when features are added to the simulator.

@@ -46,6 +46,55 @@ Feature = Literal[
     "erasures",
     "reschedules",
 ]
+"""What each feature adds. With any feature, wall clocks are simulated too.
+
+- cron: cron tasks
+- limits: tasks with concurrency limits, strict ordering and rate limits
+- flows: workflows whose steps are jobs of the other tasks. A step must not start before its dependencies have
+  succeeded, and no step may be left over.
+- unique: one unique task for each of the rules `keep`, `raise`, `replace` and `again`
+- checkpoints: a task that saves checkpoints and often fails
+- pauses: calls that pause and resume tasks, with and without an argument filter and a duration
+- schedules: calls that create, change, pause, resume and remove dynamic schedules
+- deploys: new versions of all tasks, which reach the nodes one after another. Periods and priorities change, and limits
+  change, appear and disappear.
+- killers: one job, of any task, that kills each process that runs it. The process restarts within `crash_delay`, which
+  is two seconds in simulations. Calm scenarios have no such job.
+- absences: a node that stays away for 2 hours to 9 days (`faults/absences.py`). This needs disks and at most four
+  nodes, and has no effect in majority mode.
+- join: nodes that start as with the `join` setting: they found a cluster only if every seed is starting too, or after
+  `solo_after`.
+- zones: two or three zones, disks that are not durable, and outages that kill a whole zone. Half of the seeds with
+  several hosts use it.
+- queues: nodes with different slot pools, tasks and calls that choose a queue, and limits per host and per node. The
+  nodes of one machine share the host of their endpoints. With `deploys`, tasks change their queue.
+- expiry: tasks and calls with `expires`. A job can also expire while it waits in the executor.
+- handlers: tasks with `on_failure`, one of which runs at most once
+- shared: journals in one directory, so that callers append their jobs to the intake even while the loop is blocked,
+  recovery nodes that open the journals of exited nodes, and journals that are written again as after a deletion. This
+  needs disks, and is not used with zones or absences. In majority mode, no job is accepted locally.
+- syncs: the default durability in place of `process`. A job that is lost in the power cuts of one host is then a
+  violation.
+- slow: nodes that report themselves as slow for some seconds, while their loops are blocked again and again
+- actions: calls that run a delayed or retrying job now, and cancellations that spare assigned jobs
+- steps: a task with durable steps, which appends to its record, is suspended and is woken by attempt
+  (`processes/steps.py`). Some appends are resent, and some appends and wakes arrive during a later run. With `killers`,
+  the killer is often such a job.
+- messages: jobs that receive queued and plain messages, with and without timeouts, and then succeed, fail or start
+  afresh. Callers send messages with and without `key` and `start`, repeat them, and cancel, retry and discard the jobs
+  (`mail/`).
+- children: parents with up to four children, some of which fail, are parents themselves or wait for ever. A parent
+  retries, cancels or abandons its children. In the small profile, a fifth of the seeds with this feature or `messages`
+  have room for only three jobs.
+- overrides: calls that set and reset overrides of limits and of keys, some of which expire, and a task that has a limit
+  only through them. `model/overrides.py` derives from the calls which values are possible.
+- erasures: tags on half of the jobs and workflows, and calls that erase by tags or by id. The next job often has the
+  erased tags.
+- reschedules: calls that change the delay and the priority of the jobs of one task
+- items: batch tasks, whose jobs wait in the executor and share their slots. Each job still runs for its own time.
+- batching: every enqueue counts as steady load, so nodes postpone assignments and log entries whenever no caller waits;
+  backups read the arguments of assigned jobs from their replicas
+"""
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
 ABSENCE_MAX_NODES = 4

@@ -1,7 +1,7 @@
 """Scripted scenarios: tests that name their nodes, jobs and faults step by step, in virtual time.
 
 A `Script` drives a `Simulation` that has no random callers or faults, on a network with a fixed delay. All checkers are
-active. docs/internals/simulator.md has an example.
+active. docs/internals/testing.md has an example.
 
 A script fails in one of two ways:
 

@@ -1,6 +1,6 @@
 """Checkers that observe a whole cluster from outside and verify its guarantees under faults.
 
-The labels P1 to P9 name the guarantees, which docs/internals/faults.md defines:
+The labels P1 to P9 name the guarantees, which docs/internals/failover.md defines:
 
 - P1: An accepted job is not lost.
 - P2: Without a fault, a job starts exactly once.

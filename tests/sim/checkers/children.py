@@ -2,6 +2,9 @@
 
 The causes are a call that names the child, and the end of the parent's generation: the parent has succeeded, was
 cancelled or discarded, or has started afresh. A failure of the parent is no cause, and neither is any fault.
+
+The liveness phase cancels the jobs that wait for a message that was never sent. If a parent waits for a child that may
+return with a lost shard, it skips the 24 hours for which the loss is shown.
 """
 
 from collections import Counter

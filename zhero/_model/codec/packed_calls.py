@@ -9,6 +9,7 @@ from .frames import unpack_bounded
 from .records import encoding_for, pack_row
 
 ARRAYS_MAX_COUNT = 1_000_000
+"""A packed call with more arrays is refused."""
 _JOB_BYTES, _STEP_BYTES = 32, 256
 """The estimated size of a job and of a workflow step in a frame, without its arguments."""
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from .stored_as_jobs import TAKE_TASK_PREFIX
 
 BATCH_SIZE_MAX = 10_000
+"""The most jobs in one call of a batch task."""
 BATCH_WAIT_MAX_MS = 86_400_000
 _CALLS_SUFFIX = "(calls)"  # The name of a limit has no parentheses.
 

@@ -23,6 +23,7 @@ UNLISTED_TRACE_HEADERS = frozenset(("traceparent", "tracestate", "sentry-trace",
 DEPTH_HEADER = "zhero-depth"
 """The header of a child job with its *depth*: the number of its ancestors."""
 DEPTH_MAX_LENGTH = 9
+"""A child job whose depth has more digits counts as one without ancestors."""
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"

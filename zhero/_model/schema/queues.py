@@ -16,6 +16,7 @@ ANY_QUEUE = ""
 QUEUE_PAUSE_PREFIX = "(queue) "
 """The prefix of `Pause.task` in a rule that pauses a queue."""
 QUEUE_NAME_MAX_LENGTH = NAME_MAX_LENGTH - len(QUEUE_PAUSE_PREFIX)
+"""The name of a queue's pause must be a valid name too."""
 QUEUES_MAX_COUNT = 64
 """The maximum number of queues that one node lists."""
 

@@ -17,8 +17,11 @@ CALLED_AFTER_HEADER = f"{INTERNAL_HEADER_PREFIX}called-after"
 A unique job has it if a later call has replaced its arguments. In the row of a schedule, the value is negative.
 """
 TAGS_MAX_COUNT = 8
+"""The most tags of one job."""
 TAG_NAME_MAX_LENGTH = 32
+"""The most characters in a tag's name."""
 TAG_VALUE_MAX_LENGTH = 128
+"""The most characters in a tag's value."""
 
 _LABEL_PREFIXES = TAG_PREFIX, AFTER_ERASURE_HEADER
 

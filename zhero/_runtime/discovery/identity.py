@@ -44,6 +44,7 @@ PREFIX_BYTES = 10
 With 80 bits, an attacker cannot find another key that has the same hash.
 """
 ALLOW_MAX_COUNT = 200
+"""The most keys in an allow list."""
 _ID_BYTES = 16
 
 

@@ -56,9 +56,11 @@ PREFIX = "zhero-key-"
 ROOT_BYTES = 32
 PASSPHRASE_MIN_LENGTH = 12
 SECRET_MAX_LENGTH = 1_000
+"""The most characters in one secret."""
 SECRETS_MAX_COUNT = 4
 """The maximum number of cluster secrets that can be configured at once. Rotating a secret requires two."""
 FILE_MAX_BYTES = 16 * 1024
+"""The largest file of secrets."""
 KEY_FILE = ".secret"
 """The name of the file in the runtime directory that holds the user's secret.
 

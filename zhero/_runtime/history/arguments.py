@@ -15,8 +15,11 @@ from .records import LAST_POSITION, Search, Series, position_at
 from .terms import field_hash, wanted_hashes
 
 PAGE_MAX_COUNT = 1_000
+"""The most jobs on one page."""
 TEXT_MAX_LENGTH = 1_000
+"""The most characters in one filter."""
 FILTERS_MAX_COUNT = 100
+"""The most argument filters in one search."""
 POINTS_MAX_COUNT = 10_000
 """The maximum number of periods in a timeline."""
 STATUSES = tuple(dict.fromkeys([*[status.value for status in Status], "expired"]))

@@ -30,6 +30,7 @@ UNLIMITED = "unlimited"
 JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
 JOIN_MAX_COUNT = 100
+"""The most endpoints in `join`."""
 
 _STRING = {"type": "string"}
 _STRINGS = {"anyOf": [_STRING, {"type": "array", "items": _STRING}]}
