@@ -2,7 +2,7 @@
 
 Celery's own code still defines, sends and traces the tasks. zhero replaces the broker, the worker and beat.
 
-`docs/reference/celery.md` describes how each of Celery's features behaves on zhero.
+`docs/frameworks/celery.md` describes how each of Celery's features behaves on zhero.
 """
 
 from __future__ import annotations

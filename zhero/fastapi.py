@@ -9,7 +9,7 @@ Example:
         background.add_task(greet, email)
     ```
 
-`docs/reference/fastapi-and-flask.md` and `docs/reference/dependencies.md` have the rules.
+`docs/frameworks/fastapi.md` and `docs/frameworks/fastapi.md` have the rules.
 """
 
 # No `from __future__ import annotations`, because FastAPI must evaluate the annotations of nested functions.
@@ -341,7 +341,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
     - `GET /{id}/stream` streams the job's output as server-sent events, and continues after `Last-Event-ID`.
     - `DELETE /{id}` cancels the job.
 
-    `docs/reference/fastapi-and-flask.md` lists the responses and their status codes.
+    `docs/frameworks/fastapi.md` lists the responses and their status codes.
 
     Args:
         may_see: A function, sync or async, that takes the request and a job id, and returns whether the request may see

@@ -49,7 +49,7 @@ class Zhero:
     """The Flask extension, which runs one node in each worker process of the server.
 
     Every job runs in an application context. `app.config["ZHERO"]` may hold further arguments for `zhero.Node`.
-    `docs/reference/fastapi-and-flask.md` has the rules for startup, application factories and child processes.
+    `docs/frameworks/fastapi.md` has the rules for startup, application factories and child processes.
 
     Example:
         ```python
@@ -119,7 +119,7 @@ class Zhero:
     def stream_view(self, may_see: MaySee) -> Callable[[str], Response]:
         """Return a view that streams a job's output as server-sent events, and continues after `Last-Event-ID`.
 
-        Each open stream occupies a thread of the server. `docs/reference/streams.md` lists the events and the status
+        Each open stream occupies a thread of the server. `docs/guides/streams.md` lists the events and the status
         codes.
 
         Example:

@@ -51,7 +51,7 @@ _BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 
 class Tracing(Middleware):
     """Middleware that records OpenTelemetry spans and metrics for each enqueue call and each run of a job.
 
-    `docs/reference/tracing.md` lists their names, and the jobs that continue the trace of the request that enqueued
+    `docs/production/monitoring.md` lists their names, and the jobs that continue the trace of the request that enqueued
     them.
 
     Example:

@@ -6,7 +6,7 @@ because pytest would then import it in every test run of every project that has 
 In a test that uses one of these fixtures, the application's own nodes are redirected to the test's node (see
 `redirect_nodes_to`).
 
-The fixtures are `zhero_node`, `zhero_inline` and `zhero_enqueued`. `docs/reference/testing.md` has their rules.
+The fixtures are `zhero_node`, `zhero_inline` and `zhero_enqueued`. `docs/guides/testing.md` has their rules.
 """
 
 import inspect

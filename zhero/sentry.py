@@ -58,7 +58,7 @@ _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", 
 class Sentry(Middleware):
     """Middleware that reports each failed run to Sentry once. The application must call `sentry_sdk.init(...)`.
 
-    `docs/reference/tracing.md` lists the tags, the spans, and the outcomes that are not reported.
+    `docs/production/monitoring.md` lists the tags, the spans, and the outcomes that are not reported.
 
     Example:
         ```python

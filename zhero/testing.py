@@ -382,7 +382,7 @@ class TestNode(Node):
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
         The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue.
-        `docs/reference/testing.md` has the rules for jobs that wait.
+        `docs/guides/testing.md` has the rules for jobs that wait.
 
         Args:
             seconds: How far to advance, as a `Duration`. With 0, only the jobs that are due now run.
@@ -739,7 +739,7 @@ def check_replay(
     """Return the unfinished jobs of an export that the current code would fail, without running a step.
 
     Each job with durable steps replays its record, so its code outside steps runs. Of any other job, only the task and
-    the arguments are checked. The call blocks, also in an async test. `docs/reference/testing.md` has the rules.
+    the arguments are checked. The call blocks, also in an async test. `docs/guides/testing.md` has the rules.
 
     Example:
         ```python

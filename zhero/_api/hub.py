@@ -202,7 +202,7 @@ class Hub(HubBase):
 
         The stream continues through retries, suspensions, deploys and crashes. If parts that it has yielded are
         withdrawn, it yields a part whose `reset` is true, and then the output from its start.
-        `docs/reference/streams.md` has the rules.
+        `docs/guides/streams.md` has the rules.
 
         Example:
             ```python
@@ -253,7 +253,7 @@ class Hub(HubBase):
     ) -> JobViews:
         """List the unfinished jobs of the cluster, including the next run of each schedule.
 
-        `docs/reference/job-operations.md` has the rules.
+        `docs/production/managing-jobs.md` has the rules.
 
         Args:
             name: List only jobs of this task.
@@ -467,7 +467,7 @@ class Hub(HubBase):
 
         Unfinished jobs come first, then failed jobs, and then the history. `sensitive` arguments are not searched.
 
-        `docs/reference/job-operations.md` describes the forms of `text`.
+        `docs/production/managing-jobs.md` describes the forms of `text`.
 
         Example:
             ```python
@@ -579,7 +579,7 @@ class Hub(HubBase):
     ) -> int:
         """Cancel the waiting jobs that `all_jobs` lists for these filters, and return how many were cancelled.
 
-        Held jobs, schedules and workflows are spared. `docs/reference/job-operations.md` has the rules.
+        Held jobs, schedules and workflows are spared. `docs/production/managing-jobs.md` has the rules.
 
         Args:
             name: Cancel only jobs of this task.
@@ -607,7 +607,7 @@ class Hub(HubBase):
     async def wake(self, job_id: str) -> bool:
         """Run a job now that is delayed or waits for a retry. Pauses, limits and strict ordering still apply.
 
-        The job keeps its retry count, its checkpoint and its expiry time. `docs/reference/job-operations.md` has the
+        The job keeps its retry count, its checkpoint and its expiry time. `docs/production/managing-jobs.md` has the
         rules for each kind of job.
 
         Returns:
@@ -659,7 +659,7 @@ class Hub(HubBase):
         """Cancel jobs, and remove everything that zhero has stored about them from all members. This cannot be undone.
 
         A member that is absent erases its copies when it returns, and starts none of them. Until the call returns, an
-        enqueue with the tags raises `QueueFull`, and later jobs are not affected. `docs/production/erasure.md` lists
+        enqueue with the tags raises `QueueFull`, and later jobs are not affected. `docs/guides/tenants.md` lists
         what an erasure cannot reach.
 
         Args:
@@ -738,7 +738,7 @@ class Hub(HubBase):
     ) -> HistoryPage:
         """List the finished jobs of the cluster that match all given filters. The job that finished last comes first.
 
-        `docs/reference/history.md` describes what is stored, and for how long.
+        `docs/production/managing-jobs.md` describes what is stored, and for how long.
 
         Example:
             ```python
@@ -834,7 +834,7 @@ class Hub(HubBase):
         """Create or update a named schedule that enqueues a job repeatedly.
 
         At each due time, one job is enqueued for the whole cluster. The call is atomic and idempotent, so every process
-        can make it at startup. `docs/reference/schedules.md` has the rules for repeated calls, runs and restarts.
+        can make it at startup. `docs/guides/schedules.md` has the rules for repeated calls, runs and restarts.
 
         Example:
             ```python
@@ -981,7 +981,7 @@ class Hub(HubBase):
     ) -> list[str]:
         """Stop starting the jobs that match a filter, in the whole cluster. New jobs are still accepted, and wait.
 
-        Jobs that are running or already assigned to a worker continue. `docs/reference/job-operations.md` has the rules
+        Jobs that are running or already assigned to a worker continue. `docs/production/managing-jobs.md` has the rules
         for schedules, and describes how `params` compares values.
 
         Example:
@@ -1060,7 +1060,7 @@ class Hub(HubBase):
     ) -> list[str]:
         """Override a limit in the whole cluster, without a deploy. This replaces an earlier override with this key.
 
-        Waiting jobs follow the new values at once, and running jobs continue. `docs/reference/limits.md` has the rules.
+        Waiting jobs follow the new values at once, and running jobs continue. `docs/guides/limits.md` has the rules.
 
         Example:
             ```python
@@ -1133,7 +1133,7 @@ class Hub(HubBase):
         """Write the cluster's jobs, failed jobs, schedules and pauses to a file, as `zhero export` does.
 
         An export has every job that was unfinished at one moment near its start, and the cluster keeps working
-        meanwhile. `docs/reference/export.md` has the limits and the format of the file.
+        meanwhile. `docs/production/storage.md` has the limits and the format of the file.
 
         Args:
             file: The file to create or replace. It contains sensitive values, and gets the mode 600.
@@ -1153,7 +1153,8 @@ class Hub(HubBase):
     async def import_jobs(self, file: str | PathLike[str], *, paused: bool = False) -> ImportSummary:
         """Add all of an export to the cluster or nothing, as `zhero import` does. Repeating an import adds nothing.
 
-        If the call fails, repeat it. `docs/reference/export.md` has the rules for duplicates and for each kind of job.
+        If the call fails, repeat it. `docs/production/storage.md` has the rules for duplicates and for each kind of
+        job.
 
         Args:
             file: A file that `export_jobs` or `zhero export` has written.

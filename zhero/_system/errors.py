@@ -148,7 +148,7 @@ class JobNotFound(ClusterError):
     """No node has a job with the given id. Either the job never existed, or it finished and is no longer stored.
 
     While the cluster cannot tell whether the job exists, a call waits or raises `NotReached` instead.
-    `docs/reference/job-operations.md` has the rules for each call.
+    `docs/production/managing-jobs.md` has the rules for each call.
     """
 
 
@@ -269,7 +269,7 @@ class Interrupted(BaseException):
     """Raised in a job that runs in a child process when the job must stop. The process is killed `grace` seconds later.
 
     Like `KeyboardInterrupt`, it is not caught by `except Exception`. An `async def` task that is waiting at an `await`
-    gets `asyncio.CancelledError` instead. `docs/reference/child-processes.md` has the outcome for each reason.
+    gets `asyncio.CancelledError` instead. `docs/guides/child-processes.md` has the outcome for each reason.
 
     Attributes:
         reason: "timeout", "cancel", or "shutdown" if the node is stopping and the job will run again.
@@ -322,7 +322,7 @@ class TooMany(Snooze):
 
     The job runs again after a delay, and the other jobs that share its limit are paused in the whole cluster.
 
-    The current run does not count against the task's `retries`. `docs/reference/limits.md` explains which limit is
+    The current run does not count against the task's `retries`. `docs/guides/limits.md` explains which limit is
     paused if the job has several, and how to end the pause early.
 
     Example:

@@ -6,7 +6,7 @@ Each process that serves requests runs one node; `wsgi()` and `asgi()` start it 
 commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, the command `manage.py zhero` starts a
 process that runs tasks but serves no requests.
 
-`docs/reference/django.md` has the rules for processes, connections, results, signals and tests.
+`docs/frameworks/django.md` has the rules for processes, connections, results, signals and tests.
 """
 
 from zhero._system.integrations import require_version

@@ -1,6 +1,6 @@
 """The entry point of the fork server and its child processes, and the node as the code in a child process sees it.
 
-`docs/reference/child-processes.md` has the rules for tasks with `executor="process"`, and `runtime/execution/children/`
+`docs/guides/child-processes.md` has the rules for tasks with `executor="process"`, and `runtime/execution/children/`
 implements them.
 """
 

@@ -114,8 +114,8 @@ class Node(Hub):
     """A member of the cluster, which stores, replicates and runs jobs inside the application's process.
 
     Use `async with` to run the node on the current event loop. In synchronous code, call `start` and `stop`, which run
-    it in a background thread. A running node can be used from any thread or event loop. `docs/reference/node.md` has
-    the rules for starting, accepting jobs and stopping.
+    it in a background thread. A running node can be used from any thread or event loop.
+    `docs/production/web-servers.md` has the rules for starting, accepting jobs and stopping.
 
     Each setting in `docs/reference/settings.md`, such as `workers`, `join` or `data_dir`, is a keyword argument. If it
     is None, it is read from the environment or the project's configuration, or else has its default.
@@ -548,8 +548,8 @@ class Node(Hub):
     async def aclose(self, drain_timeout: Duration | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.
 
-        Inside a job of this node, this method returns immediately. "Stopping" in `docs/reference/node.md` describes
-        what happens to running and waiting jobs.
+        Inside a job of this node, this method returns immediately. "Stopping" in `docs/production/web-servers.md`
+        describes what happens to running and waiting jobs.
 
         Args:
             drain_timeout: How long running jobs may take to finish. Defaults to the node's setting.
@@ -624,7 +624,7 @@ class Node(Hub):
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
 
         Safe to call from any thread. On the node's event loop, or inside one of its jobs, this method returns
-        immediately. "Stopping" in `docs/reference/node.md` describes what happens to running and waiting jobs.
+        immediately. "Stopping" in `docs/production/web-servers.md` describes what happens to running and waiting jobs.
 
         Args:
             drain_timeout: How long running jobs may take to finish. Defaults to the node's setting.

@@ -16,7 +16,7 @@ class Continue(Continuing):
     """A signal to start the job afresh with new arguments, an empty record of steps and all its retries.
 
     The job keeps its id, its options, its unread messages and the readers of its stream. Callers that wait for its
-    result go on waiting. `docs/reference/replay.md` has the rules.
+    result go on waiting. `docs/guides/steps.md` has the rules.
 
     Example:
         ```python

@@ -81,7 +81,7 @@ def step(
     A step runs at least once, and never again after its result is saved. The call returns when the result is
     replicated. Outside a job, and inside another step, it is an ordinary call.
 
-    `docs/reference/replay.md` has the rules for the identity of a call, saved results and errors, and timeouts.
+    `docs/guides/steps.md` has the rules for the identity of a call, saved results and errors, and timeouts.
 
     Example:
         ```python

@@ -49,7 +49,7 @@ class Message[T]:
 
     A message is stored once for each job, name and key, also before the job waits for it. One `receive` with that name
     and key gets it. With `queued=True`, each `send` adds a message, and each `receive` takes the next
-    one. `docs/reference/messages.md` has the rules.
+    one. `docs/guides/messages.md` has the rules.
 
     Example:
         ```python

@@ -20,7 +20,7 @@ async def sleep(until: Duration | datetime, *, name: str = "") -> None:
 
     If more than a second remains and no step is running, the job is suspended. It then holds no worker slot and no
     permit, and uses no retry. It continues with a new run, which replays the saved steps. If a suspension could change
-    what the code does, the job waits in memory instead. `docs/reference/replay.md` has the rules.
+    what the code does, the job waits in memory instead. `docs/guides/steps.md` has the rules.
 
     Example:
         ```python

@@ -1,4 +1,4 @@
-"""Streams: the output that a job emits, and its readers. `docs/reference/streams.md` has the rules.
+"""Streams: the output that a job emits, and its readers. `docs/guides/streams.md` has the rules.
 
     emit.py      `emit`
     part.py      `Part`

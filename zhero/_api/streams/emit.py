@@ -20,7 +20,7 @@ def emit(value: object) -> None:
 
     Call this in a task or a durable step, from any of the job's coroutines or threads. It never waits. The parts of a
     step are saved with its result, and those of a failed attempt are withdrawn. Parts beyond 1 MiB are dropped. In
-    `task.run()`, the value is only checked. `docs/reference/streams.md` has the rules.
+    `task.run()`, the value is only checked. `docs/guides/streams.md` has the rules.
 
     Example:
         ```python

@@ -93,7 +93,7 @@ class BatchDecorator:
     The function receives the items of up to `size` jobs, at the latest `wait` after the first of them is due. It
     returns one value for each item, or None for all. An exception in that list fails one job, and a raised one fails
     all. The rate limits in `call_limits` count calls. The other options are those of `zhero.task`, and apply to each
-    job. `docs/reference/batches.md` has the rules.
+    job. `docs/guides/batches.md` has the rules.
 
     Example:
         ```python

@@ -104,7 +104,7 @@ class Flow:
     Passing the return value of `add` or `map` as an argument to another step creates a dependency. The arguments of a
     step are copied when it is added, but nothing is sent to the cluster before `enqueue`.
 
-    `docs/reference/workflows.md` has the rules for retries, cleanup steps and results, and the size limits.
+    `docs/guides/workflows.md` has the rules for retries, cleanup steps and results, and the size limits.
 
     Example:
         ```python
@@ -188,7 +188,7 @@ class Flow:
 
         Two keyword arguments configure the step instead of being passed to the task. `retries` overrides the task's
         number of retries, and `run_on="ended"` or `run_on="failed"` makes it a cleanup step. If the task has a
-        parameter with one of these names, use `add_step`. `docs/reference/workflows.md` has the rules.
+        parameter with one of these names, use `add_step`. `docs/guides/workflows.md` has the rules.
 
         Args:
             task: A task or its name. Options set with `Task.options` apply to the job, except `id`, `unique` and

@@ -47,7 +47,7 @@ class Limit:
     To share a limit between tasks, give it a name and pass it to each task in `limits=[...]`. To limit jobs separately
     for each value of a parameter, such as each customer, put the limit in that parameter's annotation.
 
-    `docs/reference/limits.md` has the rules for keys, fairness and ordering, and for deploys and failures.
+    `docs/guides/limits.md` has the rules for keys, fairness and ordering, and for deploys and failures.
 
     Example:
         ```python
@@ -118,7 +118,7 @@ class Limit:
         """Wait until the limit has free capacity, and then use as much of it as the start of `cost` jobs would.
 
         With this method, code outside a job, such as a request handler, can share a rate limit with jobs. It needs no
-        worker slot, and goes ahead of waiting jobs. `docs/reference/limits.md` has the rules.
+        worker slot, and goes ahead of waiting jobs. `docs/guides/limits.md` has the rules.
 
         Args:
             cost: The number of job starts that this call counts as.

@@ -87,7 +87,7 @@ class Middleware:
     """The base class for code that wraps each enqueue call and each run of a job.
 
     Override `enqueue`, `run` or both, and pass an instance in `middleware=[...]` to a node, a client or a task. Each
-    method returns a context manager. `docs/reference/middleware.md` describes which headers each kind of job gets.
+    method returns a context manager. `docs/guides/middleware.md` describes which headers each kind of job gets.
 
     Example:
         ```python
@@ -124,7 +124,7 @@ class Middleware:
         the request has been submitted.
 
         The context manager cannot suppress an error of the call. All jobs of a batch get the same headers, so enqueue
-        the jobs of different tenants in separate calls. `docs/reference/middleware.md` has the rules for transactions,
+        the jobs of different tenants in separate calls. `docs/guides/middleware.md` has the rules for transactions,
         workflows and `plan`.
 
         Args:

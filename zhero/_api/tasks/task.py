@@ -74,7 +74,7 @@ class Task(TaskBase):
 
             async def run(self, max_bytes: int) -> None: ...
 
-    `docs/reference/options.md` lists the options with their defaults, and `docs/reference/tasks.md` has the rules for
+    `docs/reference/options.md` lists the options with their defaults, and `docs/guides/tasks.md` has the rules for
     enqueueing, order, periodic tasks and renames.
     """
 
@@ -329,7 +329,7 @@ class Task(TaskBase):
         """Enqueue a job from synchronous code in any process, and block until it is accepted.
 
         If no node is running, the job is written to the project's journal, where the next node finds it. See "Blocking
-        calls" in `docs/reference/tasks.md`.
+        calls" in `docs/guides/tasks.md`.
 
         Example:
             ```python
@@ -408,7 +408,7 @@ class Task(TaskBase):
         """Run a child job of the current job, and return its result. The current job is suspended meanwhile.
 
         The child is enqueued once, and its outcome is saved like that of a durable step. Cancelling the current job
-        cancels the child. `docs/reference/child-jobs.md` has the rules.
+        cancels the child. `docs/guides/child-jobs.md` has the rules.
 
         Example:
             ```python

@@ -29,7 +29,7 @@ If the default is larger, these two jobs are not duplicates.
 class Unique:
     """A deduplication rule: which jobs of a task are duplicates, and what happens when one is enqueued.
 
-    `docs/reference/unique.md` has the rules for running and failed jobs, deploys and network partitions.
+    `docs/guides/unique.md` has the rules for running and failed jobs, deploys and network partitions.
 
     Example:
         ```python

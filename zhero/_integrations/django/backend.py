@@ -282,7 +282,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         """Enqueue a task, and wait until the cluster has stored the job.
 
         Inside a transaction, the call checks the arguments and returns a result with the status `READY`, and the job is
-        enqueued at the commit. `docs/reference/transactions.md` has the rules for failures and duplicates.
+        enqueued at the commit. `docs/guides/outbox.md` has the rules for failures and duplicates.
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.

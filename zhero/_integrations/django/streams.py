@@ -30,7 +30,7 @@ def stream_view(may_see: MaySee, *, alias: str = "default") -> Callable[..., Any
     """Return a view that streams a job's output as server-sent events, and continues after `Last-Event-ID`.
 
     The view works under ASGI and WSGI. Under WSGI, each open stream occupies a thread of the server.
-    `docs/reference/streams.md` lists the events and the status codes.
+    `docs/guides/streams.md` lists the events and the status codes.
 
     Example:
         ```python

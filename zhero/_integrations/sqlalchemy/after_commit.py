@@ -81,7 +81,7 @@ def enqueue_after_commit(session: AnySession, task: Any, /, *args: Any, **kwargs
     A job that the cluster refuses after the commit waits in the journal's inbox. If that is impossible, the data stays
     committed, and `commit()` raises the enqueue error. With an `Outbox`, the data and the job are committed together.
 
-    `docs/reference/transactions.md` has the rules for savepoints, failures and tests.
+    `docs/guides/outbox.md` has the rules for savepoints, failures and tests.
 
     Example:
         ```python

@@ -1,4 +1,4 @@
 """Cron expressions and time zones.
 
-`docs/reference/schedules.md` has the syntax, and the rules for daylight saving time and for missed and failed runs.
+`docs/guides/schedules.md` has the syntax, and the rules for daylight saving time and for missed and failed runs.
 """
