@@ -62,6 +62,7 @@ def doubles(numbers):
     return [2 * number for number in numbers]
 
 
+@pytest.mark.release
 def test_task_becomes_a_batch_task_in_a_rolling_upgrade(deployment, tmp_path):
     old = deployment.start(PREVIOUS, "idle old")
     old("start(range(30))")
@@ -95,6 +96,7 @@ def test_running_and_collected_jobs_survive_a_kill_and_a_restart(deployment, tmp
     assert min(len(numbers) for _, numbers in calls_in(tmp_path)) > 1
 
 
+@pytest.mark.release
 def test_item_that_kills_its_nodes_is_the_only_one_that_fails(deployment, tmp_path):
     keeper = deployment.start(CURRENT, "idle")
     for number in range(4):

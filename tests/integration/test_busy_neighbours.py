@@ -276,6 +276,7 @@ async def test_enqueue_waits_for_the_replica_if_the_setting_requires_it(workers)
     assert await workers.answer(waiting)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("deleted", ["directory", pytest.param("lock", marks=pytest.mark.release)])
 async def test_job_that_only_a_deleted_journal_had_survives_a_kill(workers, deleted):
     backup = await workers.start("backup")
@@ -302,6 +303,7 @@ async def test_job_that_only_a_deleted_journal_had_survives_a_kill(workers, dele
     await until(lambda: workers.runs().keys() >= set(range(1, workers.count + 1)))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.release), "block"])
 async def test_ownership_leaves_a_node_that_a_task_keeps_busy(workers, capsys, task):
     await workers.start("busy")

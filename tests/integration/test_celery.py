@@ -49,11 +49,13 @@ def test_job_from_zheros_own_api_runs_the_task(shop):
     assert zhero.enqueue_sync("shop.add", {"x": 5, "y": 6}).result_sync(60) == 11
 
 
+@pytest.mark.release
 def test_task_passes_on_its_tags(shop):
     task_id = zhero.enqueue_sync("shop.delegate", {"x": 850}, tags={"tenant": "acme"}).result_sync(60)
     assert shop.finished(shop.app.AsyncResult(task_id)).tags == {"tenant": "acme"}
 
 
+@pytest.mark.release
 def test_pause_by_argument_holds_only_the_matching_task(shop):
     hub = zhero.get_hub()
     hub.pause_sync("shop.add", {"x": 700})
@@ -72,6 +74,7 @@ def test_routes_priority_and_headers_reach_the_task(shop):
     assert shop.finished(shop.add.apply_async([1], exchange="media", routing_key="video.hd")).queue_name == "video"
 
 
+@pytest.mark.release
 def test_higher_priority_starts_first(shop):
     blocker = shop.hold.apply_async(["priorities"], queue="video")
     until_sync(lambda: ["priorities"] in shop.events("hold"))
@@ -87,11 +90,13 @@ def test_message_without_a_queue_is_refused(shop):
         shop.add.apply_async([1], exchange="media", routing_key="audio")
 
 
+@pytest.mark.release
 def test_unusual_values_are_handled_as_celery_does(shop):
     assert get(shop.add.delay("caf\udce9", ".txt")) == "caf\udce9.txt"
     assert get(shop.sleep.apply_async([0], time_limit="60")) == "slept"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("option", ["time_limit", "soft_time_limit"])
 @pytest.mark.parametrize("value", ["soon", -1, float("nan"), 1e12])
 def test_invalid_time_limit_is_refused_in_the_sender(shop, option, value):
@@ -99,6 +104,7 @@ def test_invalid_time_limit_is_refused_in_the_sender(shop, option, value):
         shop.sleep.apply_async([0], **{option: value})
 
 
+@pytest.mark.release
 def test_invalid_time_limit_of_a_later_step_fails_only_that_step(shop):
     result = (shop.add.s(0, 0) | shop.sleep.s().set(time_limit=-1)).delay()
     with pytest.raises(zhero.ParamsInvalid, match="time_limit=-1"):
@@ -106,6 +112,7 @@ def test_invalid_time_limit_of_a_later_step_fails_only_that_step(shop):
     assert get(result.parent) == 0
 
 
+@pytest.mark.release
 def test_retry_and_crash_report_outlast_an_outage_of_the_result_backend(shop):
     assert get(shop.app.send_task("shop.in_outage", ["retry"])) == "retried"
     crashed = shop.app.send_task("shop.in_outage", ["crash"])
@@ -161,6 +168,7 @@ def test_retries_are_attempts_of_one_job(shop):
     assert [retries for key, retries in shop.events("flaky") if key == "b"] == [0, 1, 2]
 
 
+@pytest.mark.release
 def test_retry_in_another_queue_is_not_dropped_as_a_duplicate(shop):
     assert get(shop.flaky.delay("c", 1, queue="mail")) == 1
 
@@ -179,6 +187,7 @@ def test_time_limit_fails_the_task_unless_the_call_raises_it(shop):
     assert get(shop.sleep.apply_async([0.4], time_limit=60)) == "slept"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("action", ["raise", "retry", "exit"])
 def test_error_during_the_hard_time_limit_does_not_run_the_task_again(shop, action):
     result = shop.bad_cleanup.apply_async([action, action], time_limit=0.5, link_error=shop.errback.s())
@@ -189,6 +198,7 @@ def test_error_during_the_hard_time_limit_does_not_run_the_task_again(shop, acti
     assert [error for task_id, error in shop.events("errback") if task_id == result.id] == ["TimeLimitExceeded"]
 
 
+@pytest.mark.release
 def test_task_that_swallows_the_hard_time_limit_keeps_its_result(shop):
     result = shop.bad_cleanup.apply_async(["swallow", "swallow"], time_limit=0.5, link_error=shop.errback.s())
     assert (shop.finished(result).status, get(result)) == ("succeeded", "swallowed")
@@ -221,6 +231,7 @@ def test_rate_limit_delays_the_second_call(shop):
     )
 
 
+@pytest.mark.release
 def test_child_is_replaced_above_its_memory_limit(shop):
     first, second, third = (get(shop.leak.apply_async([mib], queue="mail")) for mib in (1, 300, 1))
     assert first == second != third
@@ -239,6 +250,7 @@ def test_unique_drops_a_duplicate_and_sensitive_hides_an_argument(shop):
     assert (get(first), get(other), get(last_step)) == ("u", "v", "u")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("args", "kwargs", "options"),
     [
@@ -259,6 +271,7 @@ def test_masked_arguments_are_hidden(shop, args, kwargs, options):
     assert not hub.search_sync("4111-")
 
 
+@pytest.mark.release
 def test_arguments_that_the_serializer_converts_stay_visible(shop):
     sent = shop.add.delay((1, {2: "a"}), (3,))
     assert get(sent)
@@ -268,6 +281,7 @@ def test_arguments_that_the_serializer_converts_stay_visible(shop):
     assert view.params["x"] == [1, {"2": "a"}]
 
 
+@pytest.mark.release
 def test_limit_by_key_holds_only_that_key(shop):
     results = [shop.per_customer.delay(*call) for call in [(1, "k1"), (1, "k2"), (2, "k3")]]
     until_sync(lambda: ["k1"] in shop.events("hold") and ["k3"] in shop.events("hold"))
@@ -325,6 +339,7 @@ def test_revoke_stops_a_running_task_only_with_terminate(shop):
     assert get(spared) == "r1"
 
 
+@pytest.mark.release
 def test_task_can_terminate_a_batch_that_includes_itself(shop):
     others = [shop.hold.delay("batch"), *(shop.add.apply_async([1], countdown=600) for _ in range(3))]
     until_sync(lambda: ["batch"] in shop.events("hold"))
@@ -335,6 +350,7 @@ def test_task_can_terminate_a_batch_that_includes_itself(shop):
         assert shop.finished(result).status == "cancelled"
 
 
+@pytest.mark.release
 def test_revoked_step_of_a_chain_never_runs(shop):
     last = chain(shop.hold.si("chain"), shop.add.si(900))()
     last.revoke()
@@ -344,6 +360,7 @@ def test_revoked_step_of_a_chain_never_runs(shop):
     assert [900, 0] not in shop.events("add")
 
 
+@pytest.mark.release
 def test_task_that_was_revoked_before_it_was_sent_never_runs(shop):
     signature = shop.add.si(901)
     result = signature.freeze()
@@ -353,6 +370,7 @@ def test_task_that_was_revoked_before_it_was_sent_never_runs(shop):
     assert [901, 0] not in shop.events("add")
 
 
+@pytest.mark.release
 def test_revoking_by_stamp_stops_running_and_later_tasks(shop):
     def stamped(signature, batch):
         signature.stamp(batch=batch)

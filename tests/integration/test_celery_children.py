@@ -118,6 +118,7 @@ except zhero.ConfigError as error:
     assert "lacks the task class ContextTask. Call" in line
 
 
+@pytest.mark.release
 def test_hosted_node_initializes_once_before_it_is_ready_and_keeps_idle_children(tmp_path: Path) -> None:
     shop = """
 import celery, os, threading, time

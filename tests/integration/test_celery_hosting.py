@@ -15,6 +15,7 @@ from celery.schedules import crontab, schedule
 import zhero
 import zhero.celery
 from tests.support.celery_rig import get, shop_in
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 from zhero._integrations.celery.schedules import define_schedules
@@ -153,6 +154,7 @@ async def test_crontab_needs_both_day_fields_and_uses_the_time_zone(app, monkeyp
     assert [time.isoformat() for time in sent] == ["2026-01-05T09:30:00+09:00", "2026-02-02T09:30:00+09:00"]
 
 
+@pytest.mark.release
 @pytest.mark.anyio
 async def test_threads_run_tasks_in_the_nodes_process_and_delay_works_on_a_loop(app, caplog):
     app.conf.worker_concurrency = 3
@@ -184,6 +186,7 @@ def test_threads_get_worker_init_once_before_worker_ready(app):
         node.stop()
 
 
+@pytest.mark.release
 def test_task_that_sends_a_task_keeps_its_slot(app):
     order = []
     second = app.task(name="second")(_pid)
@@ -224,23 +227,30 @@ def _pid(order=None):
 
 @pytest.mark.parametrize(
     ("settings", "options", "message"),
-    [
-        ({"broker_url": "memory://"}, {}, "another broker"),
-        ({"result_backend": "rpc://"}, {}, "rpc:// needs a broker"),
-        ({"task_default_rate_limit": "10/day"}, {}, "rate_limit='10/day'"),
-        ({"beat_schedule": {"a": {"task": "pid", "schedule": "5"}}}, {}, "a number of seconds"),
-        ({"zhero_beat": "False"}, {}, "expected True or False"),
-        (
-            {"beat_schedule": {"a": {"task": "pid", "schedule": 60}}, "beat_scheduler": "own:Beat"},
-            {},
-            "zhero_beat = True",
-        ),
-        ({"task_protocol": 1}, {}, "only Celery's task_protocol = 2"),
-        ({"beat_schedule": {"a": {"task": "pid", "schedule": schedule(60, relative=True)}}}, {}, "zhero_beat = False"),
-        ({"worker_pool": "prefork"}, {}, "cannot import the Celery application"),
-        ({}, {"retries": 3}, "cannot have the option 'retries'"),
-        ({}, {"unique": "ordre"}, "no parameter 'ordre'"),
-    ],
+    variants(
+        [
+            ({"broker_url": "memory://"}, {}, "another broker"),
+            ({"result_backend": "rpc://"}, {}, "rpc:// needs a broker"),
+            ({"task_default_rate_limit": "10/day"}, {}, "rate_limit='10/day'"),
+            ({"beat_schedule": {"a": {"task": "pid", "schedule": "5"}}}, {}, "a number of seconds"),
+            ({"zhero_beat": "False"}, {}, "expected True or False"),
+            (
+                {"beat_schedule": {"a": {"task": "pid", "schedule": 60}}, "beat_scheduler": "own:Beat"},
+                {},
+                "zhero_beat = True",
+            ),
+            ({"task_protocol": 1}, {}, "only Celery's task_protocol = 2"),
+            (
+                {"beat_schedule": {"a": {"task": "pid", "schedule": schedule(60, relative=True)}}},
+                {},
+                "zhero_beat = False",
+            ),
+            ({"worker_pool": "prefork"}, {}, "cannot import the Celery application"),
+            ({}, {"retries": 3}, "cannot have the option 'retries'"),
+            ({}, {"unique": "ordre"}, "no parameter 'ordre'"),
+        ],
+        in_ci=[({"broker_url": "memory://"}, {}, "another broker")],
+    ),
 )
 def test_application_that_cannot_work_is_refused_at_the_start(app, settings, options, message):
     app.conf.update(settings)
@@ -384,6 +394,7 @@ def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
             worker.kill()
 
 
+@pytest.mark.release
 def test_calls_that_never_run_get_a_state_in_the_backend(app):
     @app.task(name="index", zhero={"unique": zhero.Unique("page", then="replace")})
     def index(page, text):
@@ -405,6 +416,7 @@ def test_calls_that_never_run_get_a_state_in_the_backend(app):
         node.stop()
 
 
+@pytest.mark.release
 def test_signal_of_zhero_fails_a_celery_task(app):
     @app.task(name="snoozes")
     def snoozes():

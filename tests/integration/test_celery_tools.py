@@ -19,6 +19,7 @@ import zhero
 import zhero.celery
 from tests.support.celery_rig import get
 from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.seeds import variants
 from tests.support.web_server import TIMEOUT_S, environment
 from zhero._integrations.celery import revocation
 from zhero._integrations.celery.schedules import define_schedules
@@ -136,7 +137,9 @@ async def test_schedule_retries_a_failed_send(app, monkeypatch):
     assert attempts == [1, 2]
 
 
-@pytest.mark.parametrize("revoked_at_hours", [[0], [0, 2], [0, 4], [0, 4, 6], [0, 23], [0, 23, 25]])
+@pytest.mark.parametrize(
+    "revoked_at_hours", variants([[0], [0, 2], [0, 4], [0, 4, 6], [0, 23], [0, 23, 25]], in_ci=[[0, 4]])
+)
 def test_each_revocation_applies_for_three_hours(monkeypatch, revoked_at_hours):
     started_at_s, hour = time.time(), 0
     monkeypatch.setattr(revocation, "time", SimpleNamespace(time=lambda: started_at_s + 3_600 * hour))
@@ -159,6 +162,7 @@ def test_each_revocation_applies_for_three_hours(monkeypatch, revoked_at_hours):
         node.stop(0)
 
 
+@pytest.mark.release
 def test_revocation_lasts_if_it_is_checked_while_its_job_waits():
     node = TestNode([revocation.revoked])
     node.start()

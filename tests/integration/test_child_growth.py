@@ -61,6 +61,7 @@ def no_job_is_long(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "BRIEF_S", 1000.0)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_brief_cpu_bound_jobs_share_one_child_per_core(node: zhero.Node) -> None:
     jobs = await compute.enqueue_many([{"number": number} for number in range(50)])

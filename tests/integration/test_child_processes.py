@@ -17,6 +17,7 @@ import pytest
 import zhero
 from tests.integration import child_tasks as tasks
 from tests.support.processes import is_gone
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero._runtime.executor.children import pool
 from zhero._system.os import forks
@@ -49,7 +50,7 @@ async def read(file: Path) -> str:
 # --- soft time limits -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("returns", [True, False])
+@pytest.mark.parametrize("returns", variants([True, False], in_ci=[True]))
 @on_a_node
 async def test_timeout_raises_in_the_job_which_can_still_succeed(tmp_path: Path, returns: bool) -> None:
     before = await run(tasks.pids)
@@ -83,6 +84,7 @@ async def test_cancel_lets_the_job_clean_up_and_then_kills_its_subprocesses(
     await until(lambda: is_gone(subprocess))
 
 
+@pytest.mark.release
 @on_a_node
 async def test_coroutine_is_cancelled_or_interrupted_and_can_await_its_cleanup(tmp_path: Path) -> None:
     for how, expected in (("suspended", {"CancelledError", "Interrupted"}), ("blocking", {"Interrupted"})):
@@ -103,6 +105,7 @@ async def test_job_that_ignores_the_interrupt_is_killed_after_its_grace(tmp_path
     await until(lambda: is_gone(subprocess))
 
 
+@pytest.mark.release
 @on_a_node
 async def test_middleware_can_choose_the_exception(tmp_path: Path) -> None:
     job = await tasks.converts.enqueue(str(tmp_path))
@@ -111,6 +114,7 @@ async def test_middleware_can_choose_the_exception(tmp_path: Path) -> None:
     assert await job.result() == "caught cancel"
 
 
+@pytest.mark.release
 @on_a_node
 async def test_signal_without_a_request_interrupts_no_job() -> None:
     before = await run(tasks.pids)
@@ -119,6 +123,7 @@ async def test_signal_without_a_request_interrupts_no_job() -> None:
     assert await run(tasks.pids) == before
 
 
+@pytest.mark.release
 def test_grace_is_part_of_the_drain_and_the_jobs_remain_queued(tmp_path: Path) -> None:
     (other := tmp_path / "other").mkdir()
 
@@ -178,6 +183,7 @@ async def test_idle_child_exits(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- the fork server --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @linux
 @on_a_node
 async def test_children_share_the_imports_of_the_fork_server() -> None:
@@ -220,6 +226,7 @@ def unsafe_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forks, "CAN_FORK", False)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("unsafe_forks")
 @on_a_node
 async def test_children_are_fresh_interpreters_where_forking_is_unsafe(tmp_path: Path) -> None:
@@ -241,6 +248,7 @@ async def test_job_enqueues_and_frees_its_slot_while_it_waits() -> None:
     assert await run(tasks.starts_a_workflow) == 12
 
 
+@pytest.mark.release
 @on_a_node
 async def test_refusal_is_raised_in_the_child() -> None:
     with pytest.raises(zhero.JobFailed) as failed:
@@ -254,6 +262,7 @@ async def test_job_continues_after_its_wait_has_timed_out() -> None:
     assert await run(tasks.gives_up_waiting) != await run(tasks.gives_up_waiting)
 
 
+@pytest.mark.release
 @on_a_node
 async def test_process_that_a_job_forks_cannot_use_the_connection() -> None:
     assert await run(tasks.enqueues_in_a_fork) == "not bound"

@@ -74,6 +74,7 @@ def test_each_child_imports_a_program_that_cannot_be_forked(tmp_path: Path, at_i
     assert reason in log
 
 
+@pytest.mark.release
 def test_start_hook_runs_in_each_child_even_if_no_task_imports_it(tmp_path: Path) -> None:
     hook = """
 import atexit, os, zhero
@@ -93,6 +94,7 @@ def test_failing_start_hook_fails_the_job(tmp_path: Path) -> None:
     assert run(tmp_path, jobs=jobs)[0] == ["ConnectionError"] * 2
 
 
+@pytest.mark.release
 def test_node_of_a_module_forwards_calls_and_is_not_started_again(tmp_path: Path) -> None:
     jobs = f"""{IMPORTS}
 @zhero.task
@@ -131,7 +133,7 @@ def test_log_line_appears_once(tmp_path: Path, at_import: str, line: str) -> Non
     assert [text for text in log.splitlines() if "hello" in text] == [line] * 2
 
 
-@pytest.mark.parametrize("kill", [os.kill, os.killpg], ids=["process", "group"])
+@pytest.mark.parametrize("kill", variants([os.kill, os.killpg], in_ci=[os.kill]), ids=["process", "group"])
 def test_subprocesses_end_when_the_node_is_killed(tmp_path: Path, kill: object) -> None:
     body = """
     print(os.getppid(), os.getpid(), subprocess.Popen(["sleep", "1000"]).pid, flush=True)
@@ -169,6 +171,7 @@ call_command("migrate", verbosity=0)
 """
 
 
+@pytest.mark.release
 def test_django_is_set_up_with_the_nodes_database_and_fresh_connections(tmp_path: Path) -> None:
     pytest.importorskip("django")
     jobs = f"""{IMPORTS}
@@ -351,6 +354,7 @@ if __name__ == "__main__":
     assert output == ["main has run", "True", "True"]
 
 
+@pytest.mark.release
 def test_each_job_fails_if_its_child_cannot_import_a_carried_variable(tmp_path: Path) -> None:
     context = """
 import contextvars, os

@@ -20,6 +20,7 @@ import pytest
 
 from tests.support.json_lines import read_complete_lines
 from tests.support.processes import is_gone
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from zhero._api.hosting.serving import SIGNAL_MERGE_S
 from zhero._cli.main import main
@@ -190,6 +191,7 @@ def zhero(capsys: pytest.CaptureFixture[str]) -> Shell:
 # --- client commands ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_commands_enqueue_jobs_and_show_their_results_and_counts(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one", "--workers", "2") as node:
         assert zhero("enqueue", "add", "-p", "a=2", "--wait") == "3\n"
@@ -343,6 +345,7 @@ def test_success_on_an_absent_node_outranks_a_discard(project: Path, zhero: Shel
             assert zhero.read("job", job)["status"] == "succeeded"
 
 
+@pytest.mark.release
 def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one") as node:
         later = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
@@ -392,6 +395,7 @@ def test_commands_can_stop_and_restart_a_periodic_task(project: Path, zhero: She
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         assert "no_such_task" in zhero("enqueue", "no_such_task", code=2)
@@ -403,6 +407,7 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
         assert node.stop() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("setting", "job", "expected"),
     [
@@ -431,6 +436,7 @@ def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
         assert node.stop() == 1
 
 
+@pytest.mark.release
 def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path, zhero: Shell) -> None:
     entries = Path(os.environ["ZHERO_RUNTIME_DIR"])
     with running(project) as node:
@@ -451,11 +457,13 @@ def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path,
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_commands_exit_with_code_3_when_no_node_is_running(project: Path, zhero: Shell) -> None:
     for command in (["status"], ["jobs", "--json"], ["enqueue", "add"], ["cancel", "0" * 32]):
         assert "no node" in zhero(*command, code=3)
 
 
+@pytest.mark.release
 def test_cluster_option_selects_the_cluster(project: Path, zhero: Shell) -> None:
     with running(project, "--cluster", "blue") as node:
         zhero("status", code=3)
@@ -484,6 +492,7 @@ def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero:
     assert "no node" in zhero("status", code=3)
 
 
+@pytest.mark.release
 def test_two_simultaneous_stop_signals_count_as_one_signal(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=1")
@@ -506,6 +515,7 @@ def test_second_stop_signal_stops_the_node_without_waiting_for_running_jobs(proj
         assert not (project / "ended").exists()
 
 
+@pytest.mark.release
 def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "thread", "-p", f"folder={project}")
@@ -516,6 +526,7 @@ def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: P
         assert node.stop() == 1
 
 
+@pytest.mark.release
 def test_repeated_stop_signals_kill_a_node_whose_event_loop_is_blocked(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "block", "-p", f"folder={project}")
@@ -530,6 +541,7 @@ def ended_by_signals(node: RunningNode) -> bool:
     return node.process.poll() is not None
 
 
+@pytest.mark.release
 def test_node_exits_when_the_drain_timeout_expires(project: Path, zhero: Shell) -> None:
     with running(project, "--drain-timeout", "0.1") as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
@@ -537,6 +549,7 @@ def test_node_exits_when_the_drain_timeout_expires(project: Path, zhero: Shell) 
         assert node.stop() == 1
 
 
+@pytest.mark.release
 def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         job = zhero("enqueue", "fail").strip()
@@ -549,7 +562,10 @@ def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> N
     assert line[9:12].isdigit()
 
 
-@pytest.mark.parametrize(("reference", "name"), [("app:node", "from-app"), ("app:make", "from-factory")])
+@pytest.mark.parametrize(
+    ("reference", "name"),
+    variants([("app:node", "from-app"), ("app:make", "from-factory")], in_ci=[("app:node", "from-app")]),
+)
 def test_run_command_starts_a_node_imported_from_the_application(
     reference: str, name: str, project: Path, zhero: Shell
 ) -> None:
@@ -559,6 +575,7 @@ def test_run_command_starts_a_node_imported_from_the_application(
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_node_starts_even_if_the_tasks_folder_is_missing(project: Path, zhero: Shell) -> None:
     (project / "tasks" / "some.py").unlink()
     (project / "tasks").rmdir()
@@ -567,6 +584,7 @@ def test_node_starts_even_if_the_tasks_folder_is_missing(project: Path, zhero: S
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONSAFEPATH", "1")  # Like the installed command, omit the working directory from the path.
     (project / "tasks" / "more.py").write_text("from tasks.some import add\nsame = add\n")
@@ -575,6 +593,7 @@ def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypat
         assert node.stop() == 0
 
 
+@pytest.mark.release
 def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -583,6 +602,7 @@ def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     assert f"{port}" in result.stderr
 
 
+@pytest.mark.release
 def test_unusable_runtime_directory_error_suggests_a_fix(
     project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -594,6 +614,7 @@ def test_unusable_runtime_directory_error_suggests_a_fix(
     assert "set ZHERO_RUNTIME_DIR" in zhero("status", code=1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
@@ -614,6 +635,7 @@ def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, pro
     assert expected in result.stderr
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

@@ -44,12 +44,14 @@ def test_strings_in_the_json_option_are_converted_to_the_annotated_types():
     assert json.loads(enqueue(*[f"-p{name}={text}" for name, text in params.items()]).stdout) == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("text", variants(["123", "null", "2026-01-02"], in_ci=["123"]))
 def test_json_string_is_not_converted_if_the_parameter_accepts_strings(text):
     result = enqueue("--json", json.dumps({"label": text, "unannotated": text}))
     assert json.loads(result.stdout) == [repr(text)] * 2
 
 
+@pytest.mark.release
 def test_string_that_cannot_be_converted_to_the_parameter_type_is_rejected():
     result = enqueue("--json", '{"price": "cheap"}')
     assert result.returncode == 2

@@ -123,6 +123,7 @@ def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cl
     assert [job["params"]["order"] for job in json.loads(cli("failed", "--json"))] == [4711]
 
 
+@pytest.mark.release
 def test_failed_jobs_are_selected_by_time(node: zhero.Node, cli: Cli) -> None:
     early = finished(node, 1, "disk full")
     between = datetime.now(UTC) + timedelta(milliseconds=20)
@@ -143,6 +144,7 @@ def test_check_prints_whether_a_restart_is_safe(node: zhero.Node, cli: Cli) -> N
     assert json.loads(cli("status", "--json"))["is_safe_to_restart"] is True
 
 
+@pytest.mark.release
 def test_part_of_an_id_is_answered_with_the_whole_id(node: zhero.Node, cli: Cli) -> None:
     job = finished(node, 1, "disk full")
     for command in ("retry", "discard", "cancel", "job"):
@@ -152,6 +154,7 @@ def test_part_of_an_id_is_answered_with_the_whole_id(node: zhero.Node, cli: Cli)
     assert "never existed" in cli("retry", "abcdef012345", code=1)
 
 
+@pytest.mark.release
 def test_mistyped_task_gets_a_suggestion(node: zhero.Node, cli: Cli, caplog: pytest.LogCaptureFixture) -> None:
     for command in ("jobs", "failed", "history", "durations", "retry --all", "discard --all"):
         caplog.clear()
@@ -161,6 +164,7 @@ def test_mistyped_task_gets_a_suggestion(node: zhero.Node, cli: Cli, caplog: pyt
         assert "did you mean 'charge'?" in cli(command, "charg", code=2)
 
 
+@pytest.mark.release
 def test_suggested_command_can_be_pasted_into_a_shell(node: zhero.Node, cli: Cli) -> None:
     job = node.enqueue_sync(receipt, {"order": 1, "error": "disk full"}, id="order 1|a>b")
     with suppress(zhero.JobFailed):
@@ -179,6 +183,7 @@ def test_compressed_export_is_imported_from_standard_input(
     assert "skipped 1 job that the cluster already has" in cli("import", "-")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
@@ -212,6 +217,7 @@ def test_queue_is_paused_listed_and_resumed(node: zhero.Node, cli: Cli) -> None:
     assert "queue video is not paused" in cli("resume", "--queue", "video", code=1)
 
 
+@pytest.mark.release
 def test_extra_job_of_a_periodic_task_can_be_enqueued(node: zhero.Node, cli: Cli) -> None:
     @zhero.task(frequency="1h")
     async def report(day: str = "today") -> str:
@@ -221,6 +227,7 @@ def test_extra_job_of_a_periodic_task_can_be_enqueued(node: zhero.Node, cli: Cli
     assert cli("enqueue", "report", "-p", "day=monday", "--extra", "--wait") == '"monday"\n'
 
 
+@pytest.mark.release
 def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
     flow = zhero.Flow("site")
     flow.add(receipt, 1)
@@ -246,6 +253,7 @@ def test_finished_job_is_found_shown_and_run_again(node: zhero.Node, cli: Cli) -
     assert node.result_sync(again, 10) == "sent 4711"
 
 
+@pytest.mark.release
 def test_history_comes_in_pages(node: zhero.Node, cli: Cli) -> None:
     older, newer = finished(node, 1), finished(node, 2)
     until_sync(lambda: len(rows(cli("history"))) == 2)
@@ -254,6 +262,7 @@ def test_history_comes_in_pages(node: zhero.Node, cli: Cli) -> None:
     assert [row["ID"] for page in (first, cli("history", option)) for row in rows(page)] == [newer.id, older.id]
 
 
+@pytest.mark.release
 def test_each_attempt_of_a_failed_job_is_shown(node: zhero.Node, cli: Cli) -> None:
     job = finished(node, 5, "disk full")
     cli("retry", job.id)
@@ -289,6 +298,7 @@ def test_run_command_serves_the_given_queues(cli: Cli, tmp_path: Path) -> None:
             process.kill()
 
 
+@pytest.mark.release
 def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
     assert "it has finished" in cli("retry", finished(node, 1).id, code=1)
     once = receipt.options(unique="order")
@@ -305,11 +315,13 @@ def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
     assert "were cancelled or discarded" in cli("retry", handle.id, code=1)
 
 
+@pytest.mark.release
 def test_repeated_argument_name_causes_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     build_parser("1").parse_command(["pause", "receipt", "-p", "order=1", "-p", "order=2"])
     assert "-p order is given more than once" in capsys.readouterr().err
 
 
+@pytest.mark.release
 def test_failed_attempts_are_grouped_and_answers_say_how_far_back_they_reach(node: zhero.Node, cli: Cli) -> None:
     node.discard_sync(finished(node, 1, "no mailbox 17").id)
     assert [(row["COUNT"], row["ERROR"]) for row in rows(cli("failed", "--attempts"))] == [
@@ -319,6 +331,7 @@ def test_failed_attempts_are_grouped_and_answers_say_how_far_back_they_reach(nod
         assert "this answer reaches back to 20" in cli(*argv)
 
 
+@pytest.mark.release
 def test_schedules_of_a_paused_task_are_shown_as_paused(cli: Cli) -> None:
     @zhero.task(name="report", cron="0 9 1 1 *")
     async def report() -> None: ...

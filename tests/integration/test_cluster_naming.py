@@ -108,6 +108,7 @@ def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
             until_sync(lambda: shop.members() == 2, "the new node has joined the same cluster")
 
 
+@pytest.mark.release
 def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deployment) -> None:
     before = released_zhero("0.1.0")
     old_release = shop.release("1")

@@ -13,6 +13,7 @@ import pytest
 
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, released_zhero
+from tests.support.seeds import variants
 
 TIMEOUT_S = 30.0
 COUNT = 40
@@ -85,7 +86,7 @@ async def check_duplicates() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [CURRENT, PREVIOUS])
+@pytest.mark.parametrize("version", variants([CURRENT, PREVIOUS], in_ci=[CURRENT]))
 def test_each_caller_gets_its_own_answer(version: str, tmp_path: Path) -> None:
     environment = os.environ | released_zhero(version)
 

@@ -9,6 +9,7 @@ import pytest
 
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._runtime.storage.journal import configured_root
 
@@ -57,7 +58,7 @@ async def test_workers_share_a_path_and_one_of_them_recovers_all_jobs(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_two_slots", [False, True])
+@pytest.mark.parametrize("has_two_slots", variants([False, True], in_ci=[True]))
 def test_at_most_once_job_stays_held_for_an_absent_peer_with_another_path(tmp_path: Path, has_two_slots) -> None:
     source = APPLICATION.replace('data_dir="data"', "data_dir=sys.argv[1], solo_after=0.2").replace(
         "@zhero.task", 'import sys\n@zhero.task(delivery="at_most_once")'
@@ -77,7 +78,7 @@ def test_at_most_once_job_stays_held_for_an_absent_peer_with_another_path(tmp_pa
         assert first("(await hub.status()).held") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_single_journal_of_the_previous_release_opens_in_two_workers(tmp_path: Path) -> None:
     with Deployment(tmp_path, APPLICATION) as deployment:
         old = deployment.start(PREVIOUS, "old")

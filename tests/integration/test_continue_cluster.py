@@ -50,6 +50,7 @@ def test_loop_survives_the_end_of_its_primary(ending, tmp_path):
     assert len(rounds) - len(set(rounds)) <= (ending == "kill")
 
 
+@pytest.mark.release
 def test_job_continues_while_its_primary_is_upgraded(tmp_path):
     with Deployment(tmp_path, APPLICATION) as deployment:
         old, new = start_cluster(deployment, {"old": PREVIOUS, "new": CURRENT}).values()

@@ -106,6 +106,7 @@ def test_jobs_survive_when_the_program_is_killed_and_restarted(program: Program)
     remind_all(program, "ann", "ben")
 
 
+@pytest.mark.release
 def test_jobs_survive_a_deploy_to_a_new_directory(program: Program) -> None:
     releases = program.root / "releases"
     releases.mkdir()
@@ -145,6 +146,7 @@ def test_node_refuses_to_start_if_no_directory_is_writable(program: Program) -> 
     assert program.journals() == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "environment", [{"ZHERO_DATA_DIR": "none"}, {"ZHERO_DURABILITY": "memory"}, {"PYTEST_VERSION": "8"}], ids=str
 )

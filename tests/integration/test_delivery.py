@@ -122,6 +122,7 @@ def test_accepted_job_runs_after_its_client_exits() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_enqueue_does_not_wait_for_other_nodes_when_replication_is_disabled(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="lan", backups=0, **COMMON)
@@ -148,6 +149,7 @@ def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_node_emits_an_event_when_it_replaces_the_dead_leader(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="fast", **COMMON)

@@ -260,6 +260,7 @@ def test_demo_fails_if_its_results_differ_from_the_reference_results(
 # --- node processes ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_node_process_runs_jobs_and_serves_a_client(tmp_path: Path) -> None:
     root = standard_library()
     paths = list_sources(root, 3)
@@ -310,6 +311,7 @@ def test_demo_reports_an_error_when_a_node_exits_unexpectedly(tmp_path: Path) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.release
 def test_node_exits_when_its_stdin_closes(tmp_path: Path) -> None:
     arguments = ("web-1", f"test-demo-{os.getpid()}", str(tmp_path / "runtime"), "1")
     (tmp_path / "runtime").mkdir(mode=0o700)

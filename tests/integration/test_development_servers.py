@@ -256,6 +256,7 @@ def test_jobs_continue_with_the_new_code_after_a_reload_and_ctrl_c(server: str, 
     assert not any(line.startswith(("! ", "Traceback")) for line in project.read("log").splitlines())
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("server", "variables"),
     [

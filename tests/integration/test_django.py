@@ -89,6 +89,7 @@ print(ended(tasks.who.enqueue()).return_value[::2])
     ]
 
 
+@pytest.mark.release
 def test_failed_task_reports_its_error_and_retries_if_configured(project: Path) -> None:
     output = run(
         project,
@@ -122,6 +123,7 @@ print(ended(tasks.fails.enqueue("no stamp")).errors[0].traceback)
     assert set(files) == {str(project / "shop" / "tasks.py")}
 
 
+@pytest.mark.release
 def test_invalid_arguments_and_backend_options_raise_errors(project: Path) -> None:
     output = run(
         project,

@@ -41,6 +41,7 @@ assert hub.job_sync(first.id).params == {"customer": 7, "card": "(hidden)"}
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_secret_names_are_hidden_in_the_results_of_a_django_task(project):
     program = """
 @task()
@@ -192,6 +193,7 @@ assert ship.get_result(stored).return_value == "first"
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_django_tasks_inherit_tags(project):
     program = """
 import zhero
@@ -212,12 +214,14 @@ for job in ids:
     run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_options_for_an_unknown_task_are_refused(project):
     with (project / "settings.py").open("a") as settings:
         settings.write('TASKS["default"]["OPTIONS"]["TASKS"]["shop.tasks.flakey"] = {"retries": 1}\n')
     assert "TaskInvalid: OPTIONS" in run(project, PRELUDE + "tasks.add.enqueue(1)", check=False)
 
 
+@pytest.mark.release
 def test_invalid_backend_options_are_explained(project):
     program = """
 import pytest
@@ -267,6 +271,7 @@ def enqueue_in_child():
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "server", [pytest.param("manage.py zhero", marks=pytest.mark.release), "-m gunicorn -b unix:web.sock wsgi"]
 )

@@ -198,6 +198,7 @@ def test_each_job_has_its_own_thread_connection_and_variables(tmp_path: Path) ->
     run_on_node(tmp_path, body, SETTINGS + PERSISTENT)
 
 
+@pytest.mark.release
 def test_tenant_of_django_tenants_does_not_reach_the_next_job(tmp_path: Path) -> None:
     # These are the members of that package's backend, which keeps the tenant on its object.
     body = """
@@ -221,6 +222,7 @@ def test_tenant_of_django_tenants_does_not_reach_the_next_job(tmp_path: Path) ->
     run_on_node(tmp_path, body)
 
 
+@pytest.mark.release
 def test_hung_calls_affect_no_other_job_and_are_bounded(tmp_path: Path) -> None:
     body = """
         for _ in range(32):

@@ -207,6 +207,7 @@ def test_own_node_keeps_its_tasks(tmp_path: Path) -> None:
     assert python(tmp_path, "-c", BOTH).stdout.splitlines() == ["False True False", "True False", "TaskNotFound"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("source", "error"),
     [
@@ -297,6 +298,7 @@ except zhero.JobNotFound:
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("data_dir", "printed"),
     [
@@ -659,6 +661,7 @@ async def test_async_function(transactional_db, zhero_inline, anyio_backend):
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("runner", "database"),
     [

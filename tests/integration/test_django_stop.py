@@ -126,6 +126,7 @@ def test_task_that_is_blocked_in_sync_code_is_requeued(project):
     assert "FAILED" not in events
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["once", pytest.param("once_plain", marks=pytest.mark.release)])
 def test_task_is_marked_as_failed_when_it_is_lost_with_its_node(project, name):
     checks = """

@@ -45,6 +45,7 @@ for job in {jobs}:
     assert output(project, CURRENT, program, **JOURNAL).splitlines() == ["[2] {'b': 3} 5"] * 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("worker", "caller"), [pytest.param(PREVIOUS, CURRENT, marks=pytest.mark.release), (CURRENT, PREVIOUS)]
 )

@@ -140,6 +140,7 @@ def test_doctor_reports_a_problem_only_while_a_node_is_suspended(capsys: Capture
         assert findings["node two"]["level"] == "ok"
 
 
+@pytest.mark.release
 def test_doctor_reports_and_removes_the_runtime_entry_of_a_killed_node(capsys: Capture) -> None:
     with child("one") as killed:
         entry_of("one")
@@ -176,6 +177,7 @@ def test_doctor_reports_a_seed_of_another_cluster_as_a_problem(capsys: Capture) 
         assert CLUSTER in findings[f"seed {seed}"]["advice"]
 
 
+@pytest.mark.release
 def test_doctor_reports_no_problem_if_a_cluster_member_uses_the_configured_port(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
@@ -186,6 +188,7 @@ def test_doctor_reports_no_problem_if_a_cluster_member_uses_the_configured_port(
         assert findings["bind"]["found"].endswith("node one of this cluster")
 
 
+@pytest.mark.release
 def test_handshake_includes_the_current_time_of_the_node() -> None:
     async def ahead_ms() -> int:
         async with zhero.Node([], name="one"), zhero.Client() as client:
@@ -194,6 +197,7 @@ def test_handshake_includes_the_current_time_of_the_node() -> None:
     assert abs(asyncio.run(ahead_ms())) < PATIENCE_S * 1000
 
 
+@pytest.mark.release
 def test_doctor_reports_a_problem_when_nodes_have_different_member_lists(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:

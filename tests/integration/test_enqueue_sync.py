@@ -191,6 +191,7 @@ def test_every_form_of_task_can_be_enqueued() -> None:
         assert (first.id, first.existed, second.existed) == ("seven", False, True)
 
 
+@pytest.mark.release
 def test_job_enqueues_through_its_own_node_when_the_process_has_two() -> None:
     @zhero.task
     def outer() -> object:
@@ -202,6 +203,7 @@ def test_job_enqueues_through_its_own_node_when_the_process_has_two() -> None:
             note.enqueue_sync(1)
 
 
+@pytest.mark.release
 def test_job_in_a_child_process_enqueues_through_its_node() -> None:
     # The child could not find this node as a client, because it does not know the runtime directory.
     with running(in_child, note, runtime_dir="elsewhere", workers=1):
@@ -251,6 +253,7 @@ def test_jobs_go_to_the_server_then_to_the_journal_then_to_the_next_server(proje
         assert job.result_sync(TIMEOUT_S) == where.enqueue_sync().result_sync(TIMEOUT_S) == second.pid
 
 
+@pytest.mark.release
 def test_killed_server_does_not_keep_jobs_from_the_journal(project: Path) -> None:
     with server():
         pass
@@ -279,6 +282,7 @@ def test_call_that_a_node_may_have_received_is_not_written_to_the_journal(
     assert not waiting(project / "inbox")
 
 
+@pytest.mark.release
 def test_running_node_with_another_secret_is_not_bypassed(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with server():
         monkeypatch.setattr(session, "TIMEOUT_S", 0.5)
@@ -288,6 +292,7 @@ def test_running_node_with_another_secret_is_not_bypassed(project: Path, monkeyp
     assert not waiting(project / "inbox")
 
 
+@pytest.mark.release
 def test_script_does_not_wait_for_the_only_node_while_it_stops(project: Path) -> None:
     started, released = threading.Event(), threading.Event()
 
@@ -331,6 +336,7 @@ print(job.id)
         assert len(set(output_of(start_script(f"import warnings; warnings.simplefilter('ignore'){code}")).split())) == 3
 
 
+@pytest.mark.release
 def test_fork_of_a_process_with_a_node_enqueues_through_that_node() -> None:
     code = f"""{TASKS}
 import warnings; warnings.simplefilter("ignore")
@@ -378,6 +384,7 @@ def test_call_whose_reply_would_be_a_guess_is_refused(inbox: Path, enqueue: Any,
     assert not waiting(inbox)
 
 
+@pytest.mark.release
 def test_call_by_name_follows_the_rule_that_the_last_node_had(inbox: Path) -> None:
     code = """
 try:
@@ -420,6 +427,7 @@ def test_stored_calls_with_custom_ids_and_unique_rules_are_deduplicated(
     assert sorted(map(str, RUNS)) == ["before", "first", "strict", "unique"]
 
 
+@pytest.mark.release
 def test_delay_counts_from_the_enqueue_call(inbox: Path) -> None:
     due, later = note.options(run_in=3000).enqueue_sync("due"), note.options(run_in=2 * 3600).enqueue_sync("later")
     make_an_hour_old(inbox)
@@ -443,6 +451,7 @@ def test_ordered_jobs_run_before_those_that_the_next_server_enqueues(inbox: Path
     assert list(range(count + 1)) == RUNS
 
 
+@pytest.mark.release
 def test_start_waits_for_jobs_that_do_not_fit_into_the_queue_yet(inbox: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "RETRY_INTERVAL_S", 0.1)
     for number in range(60):
@@ -456,6 +465,7 @@ def test_start_waits_for_jobs_that_do_not_fit_into_the_queue_yet(inbox: Path, mo
     assert list(range(61)) == RUNS
 
 
+@pytest.mark.release
 def test_start_waits_only_for_a_limited_time_while_another_node_reads_the_inbox(
     inbox: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -497,6 +507,7 @@ def test_scripts_write_while_nodes_start_and_every_job_runs_once(inbox: Path) ->
     assert sorted(map(str, RUNS)) == sorted(f"{name}{number}" for name in "ab" for number in range(150))
 
 
+@pytest.mark.release
 def test_idle_producer_ends_its_thread_and_can_be_used_again(inbox: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "IDLE_S", 0.02)
     for number in range(2):
@@ -505,6 +516,7 @@ def test_idle_producer_ends_its_thread_and_can_be_used_again(inbox: Path, monkey
     assert len(waiting(inbox)) == 2
 
 
+@pytest.mark.release
 def test_export_of_a_stopped_cluster_warns_about_the_inbox(inbox: Path) -> None:
     note.enqueue_sync(1)
     command = [sys.executable, "-m", "zhero", "export", "jobs.jsonl", "--data-dir", ".zhero"]
@@ -512,6 +524,7 @@ def test_export_of_a_stopped_cluster_warns_about_the_inbox(inbox: Path) -> None:
     assert f"the jobs in {inbox} (files: 1) are left out" in done.stderr
 
 
+@pytest.mark.release
 def test_incomplete_file_is_ignored_and_later_removed(inbox: Path) -> None:
     note.enqueue_sync("killed")
     (file,) = waiting(inbox)
@@ -553,6 +566,7 @@ def test_every_job_runs_once_while_servers_come_and_go(inbox: Path) -> None:
     assert Counter(RUNS) == Counter(sent)
 
 
+@pytest.mark.release
 def test_lookup_waits_for_a_job_that_is_still_in_the_inbox(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_DATA_DIR", "fixed")
     monkeypatch.setattr(relay, "BATCH_COUNT", 1)
@@ -563,6 +577,7 @@ def test_lookup_waits_for_a_job_that_is_still_in_the_inbox(monkeypatch: pytest.M
         assert node.result_sync(jobs[-1].id, TIMEOUT_S) == 29
 
 
+@pytest.mark.release
 def test_time_in_the_inbox_counts_toward_expiry(inbox: Path) -> None:
     @zhero.task(expires=600)
     def brief() -> None:
@@ -579,6 +594,7 @@ def test_time_in_the_inbox_counts_toward_expiry(inbox: Path) -> None:
     assert RUNS == ["in time"]
 
 
+@pytest.mark.release
 def test_queue_headers_and_extra_survive_the_inbox(inbox: Path) -> None:
     @zhero.task
     def origin() -> str:
@@ -594,6 +610,7 @@ def test_queue_headers_and_extra_survive_the_inbox(inbox: Path) -> None:
     assert RUNS == ["daily"]
 
 
+@pytest.mark.release
 def test_threads_write_at_the_same_time(inbox: Path) -> None:
     threads = [threading.Thread(target=note.enqueue_sync, args=[number]) for number in range(8)]
     for thread in threads:
@@ -603,12 +620,14 @@ def test_threads_write_at_the_same_time(inbox: Path) -> None:
     assert len(waiting(inbox)) == 8
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("ending", ["import os; {}; os._exit(0)", "import atexit; atexit.register(lambda: {})"])
 def test_job_is_stored_if_the_program_ends_at_once(inbox: Path, ending: str) -> None:
     output_of(start_script(ending.format("zhero.enqueue_sync('note', {'value': 1})")))
     assert len(waiting(inbox)) == 1
 
 
+@pytest.mark.release
 def test_jobs_of_an_unknown_task_and_damaged_files_stay_and_block_nothing(
     inbox: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -625,6 +644,7 @@ def test_jobs_of_an_unknown_task_and_damaged_files_stay_and_block_nothing(
     assert RUNS == ["known", "new task"]
 
 
+@pytest.mark.release
 def test_settings_and_middleware_of_a_node_that_was_not_started_apply() -> None:
     class Origin(zhero.Middleware):
         @contextmanager
@@ -650,12 +670,14 @@ def test_settings_and_middleware_of_a_node_that_was_not_started_apply() -> None:
 # --- refusals without a node ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_data_directory_that_no_node_has_used_is_refused(project: Path) -> None:
     with pytest.raises(zhero.NotReached, match=r"Nothing was enqueued.*no node has used the data directory"):
         note.enqueue_sync(1)
     assert not project.parent.exists()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("variable", "value", "reason"),
     [
@@ -680,6 +702,7 @@ def closed_port() -> Iterator[int]:
         yield unused.getsockname()[1]
 
 
+@pytest.mark.release
 def test_script_that_lacks_the_join_setting_of_the_server_is_refused(
     closed_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -691,6 +714,7 @@ def test_script_that_lacks_the_join_setting_of_the_server_is_refused(
         note.enqueue_sync(1)
 
 
+@pytest.mark.release
 def test_invalid_calls_are_refused_before_they_are_written(inbox: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_MAX_JOBS", "2")
     monkeypatch.setenv("ZHERO_MAX_PAYLOAD", "2048")
@@ -705,6 +729,7 @@ def test_invalid_calls_are_refused_before_they_are_written(inbox: Path, monkeypa
     assert len(waiting(inbox)) == 2
 
 
+@pytest.mark.release
 def test_write_error_is_raised(inbox: Path) -> None:
     inbox.touch()
     with pytest.raises(zhero.DataDirInvalid, match="nothing was enqueued"):

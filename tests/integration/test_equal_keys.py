@@ -82,6 +82,7 @@ def test_stored_keys_match_after_an_upgrade(deployment, release):
     new.wait_until("started == ['mail']")
 
 
+@pytest.mark.release
 def test_override_applies_during_and_after_a_rolling_upgrade(deployment):
     old, new = deployment.start(PREVIOUS, "first"), deployment.start(CURRENT, "second")
     new.wait_until("len(hub.members()) == 2")
@@ -96,6 +97,7 @@ def test_override_applies_during_and_after_a_rolling_upgrade(deployment):
     assert new("keys()") == []
 
 
+@pytest.mark.release
 def test_override_follows_a_new_type_and_is_reported_without_its_limit(deployment):
     node = deployment.start(CURRENT, "first")
     node("hub.set_limit('sync', key=7, running=2)")

@@ -87,6 +87,7 @@ def test_node_that_ends_during_the_failure_keeps_its_journal(deployment: Deploym
     assert deployment.start(CURRENT, "node")("sizes()") == SIZES
 
 
+@pytest.mark.release
 def test_failed_repair_keeps_the_old_contents(deployment: Deployment) -> None:
     node = start_with_jobs(deployment)
     node("[await enqueue(60_000) for _ in range(60)]")
@@ -98,6 +99,7 @@ def test_failed_repair_keeps_the_old_contents(deployment: Deployment) -> None:
     assert deployment.start(CURRENT, "node")("sizes()") == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("restarts_count", [0, pytest.param(1, marks=pytest.mark.release)])
 def test_journal_that_0_5_0_has_marked_as_incomplete_holds_its_jobs(deployment: Deployment, restarts_count) -> None:
     start_with_jobs(deployment, PREVIOUS).kill()

@@ -655,7 +655,7 @@ def test_overrides_apply_in_an_inline_test(inline_node: TestNode) -> None:
     assert events == ["open", "commit", "open", "test", "commit"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_child_process_gets_dependencies_and_their_current_overrides() -> None:
     app = FastAPI(lifespan=lifespan(tasks=[in_child]))
     async with app.router.lifespan_context(app):

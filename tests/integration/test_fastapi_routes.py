@@ -101,6 +101,7 @@ def test_routes_report_progress_and_cancellation(tmp_path: Path) -> None:
         assert read(f"{url}-unknown/events")[0] == 204
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "stop"),
     [

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.seeds import variants
+
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork")]
 
 PROGRAM = """
@@ -35,7 +37,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("executor", ["thread", "process"])
+@pytest.mark.parametrize("executor", variants(["thread", "process"], in_ci=["thread"]))
 def test_sigterm_terminates_a_process_forked_by_a_job(tmp_path, executor):
     (tmp_path / "app.py").write_text(PROGRAM.replace("sys.argv[1]", repr(executor)))
     done = subprocess.run([sys.executable, "app.py"], cwd=tmp_path, capture_output=True, text=True, timeout=90)

@@ -125,6 +125,7 @@ def test_forked_child_must_start_its_own_node() -> None:
     assert (forked, parent) == ("8", "42")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["node", "client"])
 def test_node_or_client_created_before_a_fork_works_in_each_child(kind: str) -> None:
     @zhero.task(name="double")
@@ -172,6 +173,7 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
                 os.kill(child, signal.SIGKILL)
 
 
+@pytest.mark.release
 def test_low_descriptor_limit_fails_startup_with_a_clear_error() -> None:
     (error,) = output_of(LIMITED)
     assert "ulimit -n" in error
@@ -260,6 +262,7 @@ def open_idle_connection(address: tuple[str, int], connections: list[socket.sock
     connections.append(created)
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
 def test_node_stops_accepting_connections_while_it_is_at_the_descriptor_limit(crowded: LimitedNode) -> None:
     """Existing members keep working while the listener is paused."""
@@ -350,6 +353,7 @@ def sleep(file: str) -> None:
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", ["SIGKILL", pytest.param("SIGTERM", marks=pytest.mark.release)])
 def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.queries.broadcasts import member_jobs
 from zhero._model.codec.values import encode
@@ -231,8 +232,8 @@ async def test_old_journal_neither_revives_the_cancelled_job_nor_cancels_the_nex
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["cancel", "Discard"])
-@pytest.mark.parametrize("returning", ["kept", "freed"])
+@pytest.mark.parametrize("how", variants(["cancel", "Discard"], in_ci=["cancel"]))
+@pytest.mark.parametrize("returning", variants(["kept", "freed"], in_ci=["freed"]))
 async def test_job_survives_the_end_of_another_job_with_its_id(tmp_path: Path, how: str, returning: str) -> None:
     """Two nodes with separate journals that run one after the other are like the sides of a partition."""
 

@@ -128,6 +128,7 @@ def test_greenlets_send_and_wait_without_blocking_each_other(folder):
     assert subprocess.check_output([sys.executable, "-c", count], **options) == "1\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("session", ["open", "idle"])
 def test_exit_waits_until_the_thread_of_a_session_has_left_gevent(folder, session):
     options = {"cwd": folder, "env": environment(folder), "text": True, "timeout": TIMEOUT_S}

@@ -177,6 +177,7 @@ async def test_attempts_on_several_nodes_are_merged() -> None:
         ]
 
 
+@pytest.mark.release
 async def test_broadcast_lists_one_job_for_each_member() -> None:
     async with make_node("a", data_dir="a") as first, make_node("b", data_dir="b"):
         await wait_for_members(first, 2)
@@ -205,6 +206,7 @@ async def test_frozen_member_is_named_and_its_file_outlives_its_kill() -> None:
         assert {view.id for view in await node.history()} == ids
 
 
+@pytest.mark.release
 async def test_job_is_found_by_an_error_in_the_file_of_another_node() -> None:
     @zhero.task(name="moved", retries=20, backoff=0.001)
     async def failing() -> None:

@@ -142,7 +142,7 @@ def test_file_is_upgraded_while_an_earlier_release_uses_it(tmp_path: Path, relea
         assert db.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_previous_release_is_silent_in_a_search_by_tags(tmp_path: Path) -> None:
     with Deployment(tmp_path, APPLICATION.replace('"data"', "sys.argv[1]")) as deployment:
         old = deployment.start(PREVIOUS, "old")

@@ -114,7 +114,9 @@ def id_hub(hub: zhero.Node | zhero.Client, node: zhero.Node) -> zhero.Node | zhe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("job_id", ["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200])
+@pytest.mark.parametrize(
+    "job_id", variants(["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200], in_ci=["order-17"])
+)
 @pytest.mark.parametrize("task", variants(["who_am_i", "who_am_i_there"], in_ci=["who_am_i_there"]))
 def test_custom_id_identifies_the_job_in_every_call(job_id: str, task: str, id_hub: zhero.Node | zhero.Client) -> None:
     job = id_hub.enqueue_sync(task, id=job_id)

@@ -10,6 +10,7 @@ import threading
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_sync
 
 pytestmark = pytest.mark.slow
@@ -91,6 +92,7 @@ def test_attempts_on_a_killed_and_on_a_stopped_worker_are_listed(start, tmp_path
     assert [caplog.text.count(f"job {word} task=export") for word in ("started", "interrupted", "snoozed")] == [3, 2, 0]
 
 
+@pytest.mark.release
 def test_attempt_that_the_only_node_has_left_in_a_thread_is_listed_after_its_restart(start, tmp_path):
     store = start("first", workers=0, data_dir=tmp_path)
     job = store.enqueue_sync("export")
@@ -116,6 +118,7 @@ def test_attempt_on_the_only_node_is_listed_after_a_kill(start, tmp_path):
     assert killed[3].startswith("its node died")
 
 
+@pytest.mark.release
 def test_start_is_logged_and_counted_once_if_the_primary_stops_during_the_run(start, may_end, caplog):
     caplog.set_level(logging.INFO, "zhero")
     primary, worker = start("primary", workers=0), start("worker")
@@ -176,9 +179,9 @@ def has_export(hub):
     return any("export" in member.tasks for member in hub.status_sync().members)
 
 
-@pytest.mark.parametrize("has_peer", [True, False])
-@pytest.mark.parametrize("is_killed", [True, False])
-@pytest.mark.parametrize("ending", ["cancelled", "lost"])
+@pytest.mark.parametrize("has_peer", variants([True, False], in_ci=[True]))
+@pytest.mark.parametrize("is_killed", variants([True, False], in_ci=[True]))
+@pytest.mark.parametrize("ending", variants(["cancelled", "lost"], in_ci=["cancelled"]))
 def test_attempt_of_a_job_that_cannot_run_again_names_its_end(ending, is_killed, has_peer, start, tmp_path):
     store = start("store", (), workers=0, data_dir=tmp_path / "store") if has_peer else None
     delivery = "at_most_once" if ending == "lost" else "at_least_once"
@@ -206,6 +209,7 @@ def test_attempt_of_a_job_that_cannot_run_again_names_its_end(ending, is_killed,
     assert view.node == attempt.node == (None if is_killed and not has_peer else "first")
 
 
+@pytest.mark.release
 def test_attempt_that_has_saved_a_step_is_known_to_have_started(start, tmp_path):
     for count in (1, 2):
         command = [sys.executable, "-c", UNREPEATABLE, tmp_path, "at_least_once"]
@@ -226,6 +230,7 @@ def test_attempt_that_has_saved_a_step_is_known_to_have_started(start, tmp_path)
     assert second.reason == "its node died; it is not known whether the job had started"  # It saved nothing.
 
 
+@pytest.mark.release
 @pytest.mark.anyio
 async def test_job_that_a_deploy_has_interrupted_does_not_look_cancelled():
     @zhero.task

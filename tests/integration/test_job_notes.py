@@ -141,6 +141,7 @@ async def test_result_that_is_not_stored_differs_from_none(node, cli) -> None:
         assert (await screens.job(node, {"id": job_id}))["missing_result"] == "not stored in the history"
 
 
+@pytest.mark.release
 async def test_retried_workflow_has_no_attempts_of_its_own(node, cli) -> None:
     broken.add("echo")
     job_id = await finished(flow_of(echo, 7).enqueue())
@@ -152,6 +153,7 @@ async def test_retried_workflow_has_no_attempts_of_its_own(node, cli) -> None:
     assert "attempt" not in text
 
 
+@pytest.mark.release
 async def test_cancelled_workflow_names_its_cleanup_step(node, cli) -> None:
     await node.pause(echo)
     job = await flow_of(hang).enqueue()
@@ -169,6 +171,7 @@ async def test_discarded_job_is_marked(node, cli) -> None:
     assert "FAILED includes the jobs that were later retried or discarded" in await cli("stats")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_handled", [False, True])
 async def test_failed_step_shows_the_redacted_message_of_an_unhandled_error(is_handled, node, cli) -> None:
     job_id = await finished(order.enqueue(SECRET, is_handled))
@@ -177,6 +180,7 @@ async def test_failed_step_shows_the_redacted_message_of_an_unhandled_error(is_h
     assert is_handled or " B ValueError: (hidden) was declined" in await cli("job", job_id)
 
 
+@pytest.mark.release
 async def test_send_notes_a_wrong_name_and_a_failed_job(node, cli) -> None:
     async def send(job_id: str, name: str) -> dict[str, Any]:
         return await run_action(node, "send", json.dumps({"id": job_id, "name": name, "value": "1"}).encode(), "ann")
@@ -207,6 +211,7 @@ async def test_extra_run_is_the_last_run_of_its_schedule(node) -> None:
     }
 
 
+@pytest.mark.release
 async def test_overview_counts_the_scheduled_jobs_that_are_listed(node) -> None:
     for name in ("nightly", "paused"):
         await node.plan(name, echo, cron="0 9 1 1 *")
@@ -262,6 +267,7 @@ hub = zhero.Node([order], name=name, data_dir=name, workers=0 if name == "store"
 """
 
 
+@pytest.mark.release
 def test_steps_that_0_4_0_has_saved_are_listed(tmp_path: Path) -> None:
     fields = "s.name, s.outcome, s.tries, s.error, s.error_message, s.value, s.ended_at is not None"
     steps = f"[({fields}) for s in (await hub.job('order-7')).steps]"
@@ -300,6 +306,7 @@ async def act(node: zhero.Node, name: str, **payload: Any) -> dict[str, Any]:
     return await run_action(node, name, json.dumps(payload).encode(), "ann")
 
 
+@pytest.mark.release
 async def test_running_job_shows_its_overdue_thread(node, cli) -> None:
     released.clear()
     try:
@@ -313,6 +320,7 @@ async def test_running_job_shows_its_overdue_thread(node, cli) -> None:
         released.set()
 
 
+@pytest.mark.release
 async def test_workflow_with_discarded_steps_offers_no_retry(node, cli) -> None:
     broken.add("echo")
     job_id = await finished(flow_of(echo).enqueue())
@@ -324,6 +332,7 @@ async def test_workflow_with_discarded_steps_offers_no_retry(node, cli) -> None:
     assert "1 of the workflows cannot be retried" in (await act(node, "retry", all=True))["note"]
 
 
+@pytest.mark.release
 async def test_broadcast_shows_that_a_member_job_was_retried(node) -> None:
     broken.add("everywhere")
     job_id = await finished(everywhere.enqueue())
@@ -342,12 +351,14 @@ async def test_error_omits_an_invalid_sensitive_argument(node) -> None:
     assert SECRET not in str(caught.value)
 
 
+@pytest.mark.release
 async def test_reversed_period_is_refused(node, capsys) -> None:
     for command in ("failed", "history"):
         assert await asyncio.to_thread(main, [command, "--since", "1s", "--until", "1h", "--cluster", CLUSTER])
         assert "must not be later" in capsys.readouterr().err
 
 
+@pytest.mark.release
 async def test_cancelling_the_next_periodic_run_prints_its_effect(node, cli) -> None:
     (job_id,) = await node.all_jobs("yearly")
     assert "this run of yearly is skipped" in await cli("cancel", job_id)

@@ -14,6 +14,7 @@ import pytest
 
 import zhero
 from tests.support.ports import free_port, needs_loopback_range
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._dashboard.messages import Request
 from zhero._dashboard.metrics import render_metrics
@@ -76,7 +77,7 @@ async def readiness(node: zhero.Node) -> int:
     return (await Dashboard(node).handle(Request("GET", "/ready"))).status
 
 
-@pytest.mark.parametrize("addresses", [[], ["127.0.0.9"]], ids=["unknown", "stale"])
+@pytest.mark.parametrize("addresses", variants([[], ["127.0.0.9"]], in_ci=[[]]), ids=["unknown", "stale"])
 @needs_loopback_range
 def test_workers_are_not_ready_until_the_name_lists_the_running_cluster(pods: Pods, addresses: list[str]) -> None:
     async def main() -> None:
@@ -93,6 +94,7 @@ def test_workers_are_not_ready_until_the_name_lists_the_running_cluster(pods: Po
     asyncio.run(main())
 
 
+@pytest.mark.release
 @needs_loopback_range
 def test_workers_of_one_pod_found_one_cluster_if_the_name_never_resolves(pods: Pods) -> None:
     async def main() -> None:
@@ -102,6 +104,7 @@ def test_workers_of_one_pod_found_one_cluster_if_the_name_never_resolves(pods: P
     asyncio.run(main())
 
 
+@pytest.mark.release
 @needs_loopback_range
 def test_new_pods_with_several_workers_start_without_waiting_for_the_timeout(pods: Pods) -> None:
     async def main() -> None:
@@ -112,6 +115,7 @@ def test_new_pods_with_several_workers_start_without_waiting_for_the_timeout(pod
     asyncio.run(main())
 
 
+@pytest.mark.release
 @needs_loopback_range
 def test_answer_counts_if_the_seed_advertises_another_address(pods: Pods) -> None:
     async def main() -> None:
@@ -183,7 +187,8 @@ def has_ipv6() -> bool:
 
 @pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6 loopback address")
 @pytest.mark.parametrize(
-    ("host", "advertise"), [("[::1]", None), ("[::1]", "tcp://[::1]:0"), ("[::1]", "tcp://jobs:0")]
+    ("host", "advertise"),
+    variants([("[::1]", None), ("[::1]", "tcp://[::1]:0"), ("[::1]", "tcp://jobs:0")], in_ci=[("[::1]", None)]),
 )
 def test_workers_and_clients_use_ipv6(pods: Pods, host: str, advertise: str | None) -> None:
     async def main() -> None:
@@ -202,11 +207,14 @@ def test_workers_and_clients_use_ipv6(pods: Pods, host: str, advertise: str | No
 
 @pytest.mark.parametrize(
     ("settings", "solo_after", "join_timeout_ms", "peer_wait_ms"),
-    [
-        ({}, 5, None, 5_000),
-        ({"join": "tcp://jobs:7040"}, 30, 30_000, 5_000),
-        ({"join": "tcp://jobs:7040", "solo_after": 60}, 60, 60_000, 60_000),
-    ],
+    variants(
+        [
+            ({}, 5, None, 5_000),
+            ({"join": "tcp://jobs:7040"}, 30, 30_000, 5_000),
+            ({"join": "tcp://jobs:7040", "solo_after": 60}, 60, 60_000, 60_000),
+        ],
+        in_ci=[({}, 5, None, 5_000)],
+    ),
 )
 def test_solo_after_defaults_to_30_seconds_with_join(
     settings: dict[str, Any], solo_after: int, join_timeout_ms: int | None, peer_wait_ms: int
@@ -217,6 +225,7 @@ def test_solo_after_defaults_to_30_seconds_with_join(
     assert resolved.limits.join_call_wait_ms is None
 
 
+@pytest.mark.release
 def test_call_in_a_gunicorn_worker_waits_less_than_the_worker_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gunicorn.arbiter", sys)
     monkeypatch.setenv("SERVER_SOFTWARE", "gunicorn/23.0.0")

@@ -177,6 +177,7 @@ async def wait_until_drained() -> None:
         assert time.monotonic() < deadline
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", variants(range(ROUNDS), in_ci=[0]))
 def test_killing_all_nodes_under_load_loses_no_job(workspace: Workspace, seed: int) -> None:
     rng = random.Random(seed)
@@ -378,6 +379,7 @@ def test_short_program_recovers_the_other_journals_before_it_runs_its_jobs(works
     assert workspace.counts()[1] == {1: 1, 2: 1, 3: 1}
 
 
+@pytest.mark.release
 def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal(workspace: Workspace) -> None:
     async def scenario() -> None:
         process = workspace.start(0, "--no-data", "--drain-timeout", "0.5", data="")

@@ -52,6 +52,7 @@ def test_call_goes_to_another_node(tmp_path: Path, is_graceful: bool) -> None:
     run(scenario)
 
 
+@pytest.mark.release
 def test_producer_writes_to_the_inbox_if_its_only_node_dies(tmp_path: Path) -> None:
     async def scenario() -> None:
         producer = Producer(resolve(cluster=CLUSTER, data_dir=tmp_path / "data"))

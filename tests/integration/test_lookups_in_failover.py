@@ -62,7 +62,7 @@ async def blocked(member):
         member.stdin.write(b"\n")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("through_client", variants([False, True], in_ci=[True]))
 async def test_blocked_owner_causes_no_lookup_error(through_client):
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):

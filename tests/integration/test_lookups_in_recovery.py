@@ -68,6 +68,7 @@ async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp
     assert isinstance(unknown, zhero.JobNotFound)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_empty_journal", variants([False, True], in_ci=[False]))
 async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypatch, has_empty_journal):
     monkeypatch.chdir(tmp_path)
@@ -85,6 +86,7 @@ async def test_node_with_a_fixed_port_recovers_every_journal(tmp_path, monkeypat
         assert (await node.job(job.id)).params == {"x": 2}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_fixed_port", variants([False, True], in_ci=[True]))
 async def test_journal_is_recovered_with_a_majority_or_an_advertised_port(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
@@ -145,6 +147,7 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         assert (await client.job(finished.id)).status == "succeeded"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_fixed_port", variants([False, True], in_ci=[False]))
 async def test_node_whose_recovery_is_not_assured_opens_the_newest_journal(tmp_path, monkeypatch, has_fixed_port):
     monkeypatch.chdir(tmp_path)
@@ -164,6 +167,7 @@ async def test_node_whose_recovery_is_not_assured_opens_the_newest_journal(tmp_p
         assert (await node.job(job.id)).params == {"x": 2}
 
 
+@pytest.mark.release
 async def test_journal_of_a_failed_start_does_not_replace_that_of_a_former_member(tmp_path, monkeypatch):
     """The node would otherwise forget the former members, and take itself for a majority."""
     monkeypatch.chdir(tmp_path)
@@ -218,6 +222,7 @@ async def test_nodes_that_join_late_do_not_wait_for_their_own_journals(tmp_path,
             assert await (await node.enqueue(double, {"x": 1})).result(timeout=20) == 2
 
 
+@pytest.mark.release
 async def test_stopping_node_names_a_dead_member_whose_journal_it_will_not_recover(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "zhero.toml").write_text('cluster = "shop"')

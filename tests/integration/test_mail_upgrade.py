@@ -105,6 +105,7 @@ def test_journal_continues(deployment, ending):
     finish_waiting_jobs(deployment.start(CURRENT, "node"))
 
 
+@pytest.mark.release
 def test_export_continues(deployment):
     old = deployment.start(PREVIOUS, "old")
     start_waiting_jobs(old)
@@ -137,6 +138,7 @@ def test_cluster_is_upgraded_node_by_node(deployment, ending, sender):
     finish_waiting_jobs(first, sent=())
 
 
+@pytest.mark.release
 def test_client_of_the_previous_release_sends_to_a_new_cluster(deployment):
     new, client = deployment.start(CURRENT, "node"), deployment.start(PREVIOUS, "client")
     client("[await start(reader, 'job', 2), await send('job', 1)]")
@@ -145,6 +147,7 @@ def test_client_of_the_previous_release_sends_to_a_new_cluster(deployment):
     assert new("hub.result('job', timeout=30)") == [1, "on", 2, 3]
 
 
+@pytest.mark.release
 def test_cluster_with_a_mailbox_refuses_the_previous_release(deployment):
     new = deployment.start(CURRENT, "new")
     new("[await start(reader, 'job', 0), await send('job', 1)]")

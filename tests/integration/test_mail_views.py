@@ -88,6 +88,7 @@ def test_children_are_counted_while_their_parent_cannot_replay(node: zhero.Node,
     assert node.all_jobs_sync(document)[job.id].children == {}
 
 
+@pytest.mark.release
 def test_failed_parent_shows_its_retried_child(node: zhero.Node) -> None:
     broken.add("a")
     job = document.enqueue_sync(["a"])
@@ -100,6 +101,7 @@ def test_failed_parent_shows_its_retried_child(node: zhero.Node) -> None:
     assert [(step.outcome, step.error) for step in job.view_sync().steps] == [("succeeded", None)]
 
 
+@pytest.mark.release
 def test_advised_retry_repairs_a_failed_parent(node: zhero.Node, cli: Cli) -> None:
     broken.update("bc")
     job = document.enqueue_sync([*"abc"])
@@ -117,6 +119,7 @@ def test_thousands_of_children_are_counted(node: zhero.Node) -> None:
     until_sync(lambda: job.view_sync().children == {"scheduled": 3_000})
 
 
+@pytest.mark.release
 def test_what_a_job_waits_for_is_no_result(node: zhero.Node, cli: Cli) -> None:
     job = chat.enqueue_sync()
     until_sync(lambda: job.view_sync().is_suspended)
@@ -153,6 +156,7 @@ def test_unread_message_is_shown_as_a_failed_job(node: zhero.Node, cli: Cli) -> 
     assert node.problems_sync() == []  # as for any other failed job
 
 
+@pytest.mark.release
 def test_search_for_unread_messages_does_not_warn(node: zhero.Node, caplog: pytest.LogCaptureFixture) -> None:
     assert not node.failed_jobs_sync(MESSAGE_TASK)
     assert "nothing matches" not in caplog.text
@@ -172,6 +176,7 @@ def test_unread_message_can_be_retried_and_discarded(node: zhero.Node, cli: Cli)
     assert not node.failed_jobs_sync()
 
 
+@pytest.mark.release
 def test_retried_message_reaches_the_next_job_with_its_id(node: zhero.Node) -> None:
     @zhero.task
     async def listen(reads: bool) -> object:
@@ -185,6 +190,7 @@ def test_retried_message_reaches_the_next_job_with_its_id(node: zhero.Node) -> N
     assert not lines.send_sync("chat-1", "a last word", key="k")
 
 
+@pytest.mark.release
 def test_unread_message_cannot_be_enqueued(node: zhero.Node, cli: Cli) -> None:
     view = leave_unread(node, chat.enqueue_sync())
     with pytest.raises(zhero.ParamsInvalid, match="unread message"):

@@ -209,6 +209,7 @@ def test_node_joins_a_seed_even_if_the_seed_starts_later(tmp_path: Path, monkeyp
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_nodes_form_a_cluster_even_if_several_are_configured_with_the_same_port(tmp_path: Path) -> None:
     """Two web servers with three workers each read the same settings, and a late worker still joins."""
 
@@ -238,6 +239,7 @@ def test_nodes_form_a_cluster_even_if_several_are_configured_with_the_same_port(
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_runtime_entry_of_killed_node_is_removed(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with child("gone") as process:
@@ -253,6 +255,7 @@ def test_runtime_entry_of_killed_node_is_removed(own_runtime_dir: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_deleted_runtime_entry_is_written_again(own_runtime_dir: Path) -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK):
@@ -279,6 +282,7 @@ def test_nodes_form_a_cluster_although_a_registered_local_process_does_not_respo
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_members_connect_to_advertised_endpoint() -> None:
     async def main() -> None:
         port = free_port()
@@ -291,6 +295,7 @@ def test_members_connect_to_advertised_endpoint() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_unavailable_heartbeat_port_raises_clear_error() -> None:
     async def main() -> None:
         port = free_port()
@@ -309,6 +314,7 @@ def test_unavailable_heartbeat_port_raises_clear_error() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_two_zhero_run_commands_join_one_cluster(tmp_path: Path) -> None:
     (tmp_path / "zhero.toml").write_text(f'cluster = "{CLUSTER}"\nprofile = "fast"\n')
     (tmp_path / "tasks").mkdir()
@@ -355,6 +361,7 @@ def test_all_members_detect_killed_process() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_last_node_declares_a_killed_peer_dead_when_the_connection_is_refused() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
@@ -393,6 +400,7 @@ def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
@@ -499,6 +507,7 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 # --- blocked members --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", ["sleep", pytest.param("spin", marks=pytest.mark.release)])
 def test_node_whose_event_loop_is_temporarily_blocked_is_not_declared_dead(how: str) -> None:
     async def main() -> None:
@@ -550,6 +559,7 @@ def test_node_with_a_stuck_event_loop_is_declared_dead_and_later_rejoins() -> No
 # --- queries and events -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_member_list_and_leader_can_be_read_from_another_thread() -> None:
     node = zhero.Node([add], name="one", **QUICK)
     with pytest.raises(zhero.NotRunning):
@@ -566,6 +576,7 @@ def test_member_list_and_leader_can_be_read_from_another_thread() -> None:
         node.members()
 
 
+@pytest.mark.release
 def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
     """The stream ends when the node stops, and a slow reader learns how many events it has missed."""
 
@@ -585,6 +596,7 @@ def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_node_events_can_be_read_from_another_event_loop() -> None:
     node = zhero.Node([add], name="one", **QUICK)
     node.start()

@@ -54,6 +54,7 @@ async def test_waiting_jobs_of_the_last_node_continue_after_its_restart(tmp_path
         await assert_jobs_continue(node, jobs)
 
 
+@pytest.mark.release
 async def test_last_node_without_a_journal_waits_only_for_waits_that_end_in_time():
     finished = []
 

@@ -98,6 +98,7 @@ def test_repeated_setup_cell_replaces_the_node_and_keeps_its_jobs(
     assert printed == ["2", "2"]
 
 
+@pytest.mark.release
 def test_nodes_from_other_lines_and_from_a_loop_keep_running(run_cells: RunCells) -> None:
     printed = run_cells(
         "import zhero\nnodes = [zhero.Node(), zhero.Node()]\nfor node in nodes:\n    node.start()",
@@ -107,6 +108,7 @@ def test_nodes_from_other_lines_and_from_a_loop_keep_running(run_cells: RunCells
     assert printed == [str(["running"] * 3)]
 
 
+@pytest.mark.release
 def test_cell_may_block_unless_a_node_or_client_runs_on_its_loop(run_cells: RunCells) -> None:
     refused = """
 async with zhero.{}() as hub:

@@ -203,6 +203,7 @@ def test_workflows_continue(deployment: Deployment, release: str, ending: Ending
     assert not new("list(await hub.failed_jobs())")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("release", SINCE_0_2)
 def test_stored_jobs_follow_the_new_limits_and_keep_their_unique_keys(deployment: Deployment, release: str) -> None:
     old = deployment.start(release, "old node")
@@ -224,6 +225,7 @@ def test_stored_jobs_follow_the_new_limits_and_keep_their_unique_keys(deployment
     assert new("[await enqueue(sync, {'customer': customer}) for customer in (7, 8)]") == unique
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("release", SINCE_0_2)
 def test_journals_of_a_killed_cluster_are_exported(deployment: Deployment, release: str) -> None:
     nodes = {name: deployment.start(release, f"old {name}") for name in "ab"}

@@ -181,6 +181,7 @@ async def test_jobs_run_behind_pgbouncer(kind, node, pool, database, caplog):
     assert not relay_errors(caplog)
 
 
+@pytest.mark.release
 @cases(in_ci=("sync psycopg",))
 async def test_connections_keep_their_settings_and_a_pool_of_one_is_enough(kind, node, database):
     shop = Shop(create_engine(kind, database, pool_size=1, max_overflow=0))
@@ -197,6 +198,7 @@ async def test_connections_keep_their_settings_and_a_pool_of_one_is_enough(kind,
             assert await shop.scalar("SHOW lock_timeout") == "0"
 
 
+@pytest.mark.release
 @cases(in_ci=("async asyncpg",))
 @pytest.mark.parametrize("way", ["pool_recycle", pytest.param("dispose", marks=pytest.mark.release)])
 async def test_relay_follows_the_application_to_another_database(kind, node, way, database):
@@ -301,7 +303,7 @@ async def test_row_for_another_server_is_refused_but_another_engine_is_accepted(
             await shop.until_shipped(3)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_job_is_refused_if_the_writer_cannot_compare_its_server_with_that_of_the_relay(database, tmp_path):
     direct = create_engine("sync psycopg", database, poolclass=sa.NullPool)
     proxy = type(database)(str(tmp_path), database.name)  # Nothing listens there.

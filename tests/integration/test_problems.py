@@ -132,6 +132,7 @@ async def test_healthy_cluster_has_no_problems(capsys: Capture) -> None:
         assert 'zhero_problems{kind="lost_jobs",severity="error"} 0' in (await get(node, "/metrics")).body.decode()
 
 
+@pytest.mark.release
 async def test_wait_is_refused_without_check(capsys: Capture) -> None:
     assert await run("status", "--wait", "1m") == 2
     assert "--wait needs --check" in capsys.readouterr().err
@@ -146,6 +147,7 @@ async def test_missing_task_and_unserved_queue_are_reported(capsys: Capture) -> 
         await check_reports(node, capsys, "missing_task", "jobs are waiting for mail")
 
 
+@pytest.mark.release
 async def test_mixed_definitions_are_reported_but_do_not_hold_up_a_deploy(capsys: Capture) -> None:
     @zhero.task(name="mail", version=2, scope="all")
     async def new_mail(text: str = "") -> None: ...
@@ -227,6 +229,7 @@ async def test_full_disk_of_the_default_journal_refuses_jobs(capsys: Capture, mo
         await until(has_no_problem)
 
 
+@pytest.mark.release
 async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_no_problem() -> bool:
         return not await node.problems()
@@ -241,6 +244,7 @@ async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monke
         await (await mail.enqueue()).result()
 
 
+@pytest.mark.release
 async def test_node_that_cannot_create_its_journal_does_not_start(monkeypatch) -> None:
     monkeypatch.delenv("ZHERO_DATA_DIR")
     node = zhero.Node([mail], name="bare")
@@ -279,6 +283,7 @@ async def test_call_that_stays_in_the_inbox_is_reported(capsys: Capture, monkeyp
     assert "stuck_inbox" in capsys.readouterr().out
 
 
+@pytest.mark.release
 async def test_unused_journal_is_reported_and_read_once(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     async with zhero.Node([mail], data_dir="auto", workers=0) as stopped:
         await stopped.enqueue(mail)
@@ -405,6 +410,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.release
 async def test_node_without_descriptors_is_reported() -> None:
     async with zhero.Node([]) as node:
         with subprocess.Popen([sys.executable, "-c", CROWDED_NODE], stdin=subprocess.PIPE, text=True) as process:

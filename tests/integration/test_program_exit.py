@@ -69,9 +69,7 @@ SERVERS = {
 UWSGI_WARNING = "! uWSGI does not stop gracefully"
 
 
-@pytest.mark.parametrize(
-    "name", variants(PROGRAMS, in_ci=["pools imported by the job", "enqueued after the main thread"])
-)
+@pytest.mark.parametrize("name", variants(PROGRAMS, in_ci=["pools imported by the job"]))
 def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     (tmp_path / "app.py").write_text(APP)
     ran = subprocess.run([sys.executable, "-c", PROGRAMS[name]], cwd=tmp_path, capture_output=True, timeout=60)
@@ -99,6 +97,7 @@ report.enqueue_sync()
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("change", "warning"),
     [
@@ -146,12 +145,14 @@ def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path, c
     assert UWSGI_WARNING not in capfd.readouterr().err
 
 
+@pytest.mark.release
 def test_node_warns_if_uwsgi_would_kill_its_jobs_on_sigterm(tmp_path, capfd):
     with serving_a_request(UWSGI, tmp_path):
         (warning,) = [line for line in capfd.readouterr().err.splitlines() if UWSGI_WARNING in line]
     assert UWSGI_GRACEFUL_STOP in warning
 
 
+@pytest.mark.release
 def test_job_runs_in_a_child_process_after_the_working_directory_is_deleted(tmp_path):
     (tmp_path / "release").mkdir()
     (tmp_path / "jobs.py").write_text("import zhero\n@zhero.task(executor='process')\ndef answer(): return 42\n")

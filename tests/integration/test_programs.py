@@ -71,6 +71,7 @@ def test_jobs_run_in_child_processes_even_if_the_script_has_no_main_guard(tmp_pa
 GUARDED = f'{TASK}{MAIN}\nif __name__ == "__main__":\n    asyncio.run(main())\n'
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["spawn", pytest.param("fork", marks=pytest.mark.release)])
 def test_job_in_a_child_process_can_use_a_process_pool(tmp_path: Path, method: str) -> None:
     (tmp_path / "program.py").write_text(GUARDED)
@@ -78,6 +79,7 @@ def test_job_in_a_child_process_can_use_a_process_pool(tmp_path: Path, method: s
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "12\n", "")
 
 
+@pytest.mark.release
 def test_child_processes_can_import_a_program_started_as_a_package(tmp_path: Path) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app" / "__init__.py").touch()
@@ -103,6 +105,7 @@ def test_missing_main_guard_is_reported_without_the_private_flag_of_multiprocess
     assert run(tmp_path, "program.py").stderr.count("starts on import in a helper process of multiprocessing") == 1
 
 
+@pytest.mark.release
 def test_multiprocessing_without_main_guard_raises_a_helpful_error(tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(
         "import multiprocessing\nimport zhero\n\n"

@@ -202,7 +202,7 @@ async def test_projects_that_share_a_release_directory_keep_their_own_jobs(shop:
     assert (await jobs_after_start(), problems()) == (0, [])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_jobs_of_nodes_that_ran_during_the_move_are_recovered(
     shop: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -248,7 +248,7 @@ async def test_copy_gets_its_jobs_after_the_listed_remedy(shop: Path, name: str)
         await until(lambda: problems() == [], "the problem is gone")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_copy_with_a_cluster_name_does_not_accept_the_copied_inbox(shop: Path) -> None:
     (shop / "zhero.toml").write_text('cluster = "shop"')
     assert await jobs_after_start() == 0

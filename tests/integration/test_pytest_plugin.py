@@ -248,7 +248,7 @@ class TestWithNode:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_fixtures_find_tasks_without_configuration(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
     (tmp_path / "shop").mkdir()

@@ -34,7 +34,7 @@ async def test_job_in_the_executor_starts_after_a_stall_only_when_the_membership
         assert await asyncio.gather(*[job.result() for job in jobs]) == [False, True]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_log_and_waiting_reason_show_why_a_node_starts_no_jobs(caplog):
     caplog.set_level(logging.INFO, "zhero")
     options = {"partition": "majority", "quorum": 2, "profile": "fast", "drain_timeout": 0.1}

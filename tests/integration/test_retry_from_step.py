@@ -6,6 +6,7 @@ import pytest
 
 import zhero
 from tests.support.released import CURRENT, PREVIOUS, Deployment
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -147,7 +148,7 @@ def failed_job(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("survivor", ["backup", "journal"])
+@pytest.mark.parametrize("survivor", variants(["backup", "journal"], in_ci=["backup"]))
 def test_shortened_record_survives_a_kill(survivor, tmp_path):
     with Deployment(tmp_path, APPLICATION) as deployment:
         first = deployment.start(CURRENT, "first")

@@ -86,6 +86,7 @@ def test_job_runs_on_another_node_if_the_first_nodes_source_files_are_deleted(tm
     assert log.read_text().count("! cannot start process jobs") == 1
 
 
+@pytest.mark.release
 def test_job_can_run_in_a_child_process_under_the_uwsgi_web_server(tmp_path):
     uwsgi = Path(sys.executable).with_name("uwsgi")
     if not uwsgi.exists():
@@ -97,6 +98,7 @@ def test_job_can_run_in_a_child_process_under_the_uwsgi_web_server(tmp_path):
         assert Path(client.enqueue_sync("where").result_sync(TIMEOUT_S)).name == "jobs.py"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("options", "has_journal"), [((), False), (("--data-dir", "auto"), True)])
 def test_node_under_pytest_writes_a_journal_only_if_asked_to(tmp_path, monkeypatch, options, has_journal):
     monkeypatch.delenv("ZHERO_DATA_DIR")

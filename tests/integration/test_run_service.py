@@ -87,7 +87,7 @@ LOGGING = {  # the configuration, the options, and the expected format and lines
 }
 
 
-@pytest.mark.parametrize("name", variants(LOGGING, in_ci=["root handler", "celery with a root handler"]))
+@pytest.mark.parametrize("name", variants(LOGGING, in_ci=["root handler"]))
 def test_each_line_is_logged_once_as_the_application_has_configured(tmp_path, name):
     configuration, options, has_own_format, expected = LOGGING[name]
     source, command = (CELERY, ("--celery", "jobs:app")) if "celery" in name else (at_start(FAILING), NATIVE)
@@ -130,6 +130,7 @@ STUCK = {"ZHERO_STUCK_AFTER": "2"}
 ENDLESS = "while True: time.sleep(0.1)"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("options", variants(["timeout=1", ""], in_ci=["timeout=1"]))
 def test_process_exits_and_names_the_job_that_never_returns_to_the_loop(tmp_path, options):
     with running(tmp_path, at_start(ENDLESS, options, is_async=True), *RUN, *NATIVE, **STUCK) as (process, log):

@@ -22,6 +22,7 @@ from zmq.utils.monitor import recv_monitor_message
 import zhero
 from tests.support.counts import job_count
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._model.codec import frames as wire
 from zhero._model.codec import values as codec
@@ -107,12 +108,15 @@ def plain_mechanism(zmq_socket: zmq.Socket[bytes]) -> None:
 
 @pytest.mark.parametrize(
     ("how", "reason"),
-    [
-        ("null", "denied: not encrypted"),
-        ("plain", "denied: unfinished handshake"),
-        ("wrong secret", "denied: wrong secret"),
-        ("wrong client key", "denied: wrong secret"),
-    ],
+    variants(
+        [
+            ("null", "denied: not encrypted"),
+            ("plain", "denied: unfinished handshake"),
+            ("wrong secret", "denied: wrong secret"),
+            ("wrong client key", "denied: wrong secret"),
+        ],
+        in_ci=[("null", "denied: not encrypted")],
+    ),
 )
 def test_unauthenticated_peer_is_denied_and_receives_no_messages(
     how: str, reason: str, own_runtime_dir: Path, outsider: zmq.Context[zmq.Socket[bytes]]
@@ -152,7 +156,7 @@ def test_unauthenticated_peer_is_denied_and_receives_no_messages(
     run_with_timeout(work())
 
 
-@pytest.mark.parametrize("mechanism", [b"NULL", b"PLAIN"])
+@pytest.mark.parametrize("mechanism", variants([b"NULL", b"PLAIN"], in_ci=[b"NULL"]))
 def test_node_counts_unencrypted_connection_attempts_as_denied(mechanism: bytes) -> None:
     async def work() -> None:
         async with node() as one:
@@ -163,6 +167,7 @@ def test_node_counts_unencrypted_connection_attempts_as_denied(mechanism: bytes)
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
     outsider: zmq.Context[zmq.Socket[bytes]],
 ) -> None:
@@ -183,6 +188,7 @@ def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
     context.destroy(0)
 
 
+@pytest.mark.release
 def test_applications_own_zeromq_authenticator_cannot_grant_access_to_the_node() -> None:
     """Each ZeroMQ context has one ZAP handler, and the node does not use the application's context."""
 
@@ -204,6 +210,7 @@ def test_applications_own_zeromq_authenticator_cannot_grant_access_to_the_node()
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_client_with_wrong_secret_fails_fast() -> None:
     async def work() -> None:
         async with node(secret=generate()) as one:
@@ -217,6 +224,7 @@ def test_client_with_wrong_secret_fails_fast() -> None:
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_only_nodes_with_the_same_secret_join(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         secret = generate()
@@ -233,6 +241,7 @@ def test_only_nodes_with_the_same_secret_join(caplog: pytest.LogCaptureFixture) 
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
     async def work() -> None:
         secret = generate()
@@ -260,6 +269,7 @@ def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
     """A proxy records a client's traffic, which is then replayed to the same node and to its next process."""
 
@@ -310,6 +320,7 @@ def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_half_open_connections_time_out_without_affecting_members() -> None:
     async def work() -> None:
         async with node(name="one") as one, node(name="two") as two:
@@ -335,6 +346,7 @@ def test_half_open_connections_time_out_without_affecting_members() -> None:
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) -> None:
     """The peer has the secret, and sends extra parts, an oversized frame, and random or truncated frames."""
 
@@ -373,6 +385,7 @@ def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) ->
     run_with_timeout(work())
 
 
+@pytest.mark.release
 def test_rotating_the_secret_under_load_neither_loses_nor_repeats_jobs() -> None:
     """The documented procedure: accept the new secret too, then listen with it, then remove the old one."""
 

@@ -101,6 +101,7 @@ def test_member_runs_the_jobs_of_a_killed_node(project: Project) -> None:
     project.check_jobs(worker)
 
 
+@pytest.mark.release
 def test_restarted_node_runs_its_jobs_from_a_moved_slot(project: Project) -> None:
     project.enqueue_and_kill(1)
     (slot,) = project.folder.glob(".zhero/*/0")

@@ -74,6 +74,7 @@ def test_program_exits_after_its_jobs_finish(tmp_path: Path) -> None:
     assert notes(tmp_path) == list("123456")
 
 
+@pytest.mark.release
 def test_job_can_start_in_a_child_process_while_the_program_is_exiting(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(
         "import pathlib, zhero\n\n"
@@ -102,6 +103,7 @@ def test_abnormal_exit_drains_jobs_and_keeps_exit_code(line: str, code: int, tmp
     assert notes(tmp_path) == list("123")
 
 
+@pytest.mark.release
 def test_threads_can_enqueue_after_the_main_thread_ends(tmp_path: Path) -> None:
     program = """
 def later():
@@ -115,6 +117,7 @@ threading.Thread(target=later).start()
     assert notes(tmp_path) == list("123")
 
 
+@pytest.mark.release
 def test_exiting_program_logs_the_number_of_jobs_that_will_not_run(tmp_path: Path) -> None:
     result = run_program(tmp_path, "node.start(); enqueue(remind, 1, 2, 3, seconds=600)", DRAIN="3")
     assert "waiting up to 3 s for jobs" in result.stderr
@@ -129,6 +132,7 @@ def test_unfinished_jobs_stay_in_the_journal_at_exit(tmp_path: Path) -> None:
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "1\n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("data_dir", variants(["journal", "none"], in_ci=["journal"]))
 def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
     result = run_program(
@@ -138,6 +142,7 @@ def test_node_can_be_stopped_from_atexit(data_dir: str, tmp_path: Path) -> None:
     assert notes(tmp_path) == list("12")
 
 
+@pytest.mark.release
 def test_asyncio_program_logs_the_unfinished_job_count_if_it_never_closes_the_node(tmp_path: Path) -> None:
     program = """
 async def main():
@@ -149,6 +154,7 @@ asyncio.run(main())
     assert re.search(r"jobs that will not run node=.* jobs=3$", run_program(tmp_path, program).stderr, re.MULTILINE)
 
 
+@pytest.mark.release
 def test_jobs_finish_at_exit_even_if_the_event_loop_is_no_longer_running(tmp_path: Path) -> None:
     program = """
 loop = asyncio.new_event_loop()
@@ -160,6 +166,7 @@ for number in range(3):
     assert notes(tmp_path) == list("012")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.release)])
 def test_multiprocessing_child_drains_its_node_at_exit(method: str, tmp_path: Path) -> None:
     (tmp_path / "worker.py").write_text(START + "def work():\n    node.start(); enqueue(invoice, 1, 2, 3)\n")
@@ -173,6 +180,7 @@ child.start(); child.join(); sys.exit(child.exitcode)
     assert notes(tmp_path) == list("123")
 
 
+@pytest.mark.release
 def test_forked_child_does_not_stop_the_parent_node(tmp_path: Path) -> None:
     program = """
 import warnings
@@ -249,7 +257,7 @@ def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Pop
     ("number", "kind"),
     variants(
         [(number, kind) for number in (signal.SIGTERM, signal.SIGINT) for kind in SERVES],
-        in_ci=[(signal.SIGTERM, "worker"), (signal.SIGTERM, "threads"), (signal.SIGINT, "asyncio")],
+        in_ci=[(signal.SIGTERM, "worker")],
     ),
 )
 def test_signal_stops_the_program_after_its_jobs_finish(number: int, kind: str, tmp_path: Path) -> None:
@@ -272,6 +280,7 @@ def test_second_signal_interrupts_running_jobs(tmp_path: Path, monkeypatch: pyte
         assert re.search(r"jobs that will not run node=.* jobs=2$", errors, re.MULTILINE)
 
 
+@pytest.mark.release
 def test_program_stops_gracefully_as_pid_1(tmp_path: Path) -> None:
     inside = ["unshare", "--pid", "--fork", "--kill-child"]
     if (
@@ -287,11 +296,13 @@ def test_program_stops_gracefully_as_pid_1(tmp_path: Path) -> None:
         assert {"1", "2"} < set(notes(tmp_path))
 
 
+@pytest.mark.release
 def test_zhero_run_returns_zero_when_the_program_stops_the_node(tmp_path: Path) -> None:
     result = run_program(tmp_path, "threading.Timer(1, node.stop).start(); print(zhero.run(node))")
     assert (result.returncode, result.stderr, result.stdout) == (0, "", "0\n")
 
 
+@pytest.mark.release
 def test_run_function_raises_a_helpful_error_inside_an_event_loop_or_background_thread(tmp_path: Path) -> None:
     program = """
 async def main():
@@ -312,6 +323,7 @@ threading.Thread(target=thread).start()
     assert ["await zhero.serve(node)" in result.stdout, "node.start() and node.stop()" in result.stdout] == [True, True]
 
 
+@pytest.mark.release
 def test_node_in_the_parent_process_stops_when_the_flask_reloader_starts(tmp_path: Path) -> None:
     """`python app.py` with `app.run(debug=True)`: both processes run the whole program."""
     (tmp_path / "app.py").write_text(

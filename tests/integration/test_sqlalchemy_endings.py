@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import zhero
+from tests.support.seeds import variants
 from zhero._runtime.channel import channel_of
 from zhero.sqlalchemy import enqueue_after_commit
 from zhero.testing import TestNode
@@ -231,8 +232,8 @@ def test_jobs_are_enqueued_even_if_sqlalchemy_bypasses_the_commit_hook(make_engi
     assert "upgrade zhero" in caplog.text
 
 
-@pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("committer", ["session", "connection"])
+@pytest.mark.parametrize("is_async", variants([False, True], in_ci=[False]))
+@pytest.mark.parametrize("committer", variants(["session", "connection"], in_ci=["session"]))
 def test_jobs_match_the_committed_rows_after_a_database_error_is_caught(
     make_engine, in_production, committer, is_async
 ):
@@ -357,7 +358,7 @@ def test_commit_enqueues_the_job_on_an_ordinary_node(order):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_session_commit_enqueues_jobs_in_tests_that_use_an_external_transaction(tmp_path):
     (tmp_path / "test_shop.py").write_text(SUITE)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "zhero.pytest_plugin"]

@@ -16,6 +16,7 @@ import pytest
 
 import zhero
 from tests.support.counts import job_count
+from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from zhero._cli.main import main
 from zhero._dashboard.actions import run_action
@@ -153,6 +154,7 @@ async def test_suspended_job_is_neither_failed_nor_retrying(caplog: pytest.LogCa
         assert view.run_at - datetime.now(UTC) > timedelta(days=6)
 
 
+@pytest.mark.release
 async def test_suspended_workflow_step_has_no_error() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("nightly")
@@ -163,6 +165,7 @@ async def test_suspended_workflow_step_has_no_error() -> None:
         assert (step.state, step.error, str(step.reason)) == ("suspended", None, "sleeping")
 
 
+@pytest.mark.release
 async def test_message_jobs_are_hidden_and_spared_by_filters() -> None:
     async with TestNode(TASKS) as node:
         events = node.events()
@@ -235,6 +238,7 @@ async def test_sensitive_results_of_steps_are_hidden_in_the_queue_and_in_the_his
             assert [step.value for step in view.steps[:2]] == ["(hidden)"] * 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fails", [True, False])
 async def test_result_of_a_sensitive_step_is_hidden_wherever_the_job_repeats_it(
     fails: bool, caplog: pytest.LogCaptureFixture
@@ -264,6 +268,7 @@ async def test_result_of_a_sensitive_step_is_hidden_wherever_the_job_repeats_it(
     assert "2retnuh" not in repr(view) + "".join(item.getMessage() for item in caplog.records if item.name == "zhero")
 
 
+@pytest.mark.release
 def test_step_secret_is_hidden_in_progress_and_a_hidden_key_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -287,6 +292,7 @@ def test_step_secret_is_hidden_in_progress_and_a_hidden_key_is_refused(
         node.stop(0)
 
 
+@pytest.mark.release
 def test_step_in_which_the_job_has_timed_out_is_marked(tmp_path: Path) -> None:
     @zhero.step
     async def hang() -> None:
@@ -306,6 +312,7 @@ def test_step_in_which_the_job_has_timed_out_is_marked(tmp_path: Path) -> None:
         node.stop()
 
 
+@pytest.mark.release
 async def test_step_that_has_failed_the_job_is_marked_and_runs_again_in_a_retry() -> None:
     @zhero.step
     async def upload() -> None:
@@ -333,6 +340,7 @@ async def test_step_that_has_failed_the_job_is_marked_and_runs_again_in_a_retry(
         assert shown(await job.view()) == [("succeeded", 1, None), ("succeeded", 2, None)]
 
 
+@pytest.mark.release
 async def test_sensitive_key_is_hidden_also_after_cancellation() -> None:
     async with TestNode(TASKS) as node:
         job = await confirm.enqueue("hunter2")
@@ -346,6 +354,7 @@ async def test_sensitive_key_is_hidden_also_after_cancellation() -> None:
         assert outcomes(await job.view()) == [("message", "approval[(hidden)]", "abandoned")]
 
 
+@pytest.mark.release
 async def test_long_job_is_paged_and_its_history_is_bounded() -> None:
     async with TestNode(TASKS) as node:
         job = await archive.enqueue(1, 400)
@@ -376,6 +385,7 @@ async def test_retry_keeps_the_steps_and_run_again_starts_afresh() -> None:
         assert (str((await again.view()).reason), calls) == ("waiting for approval", 2 * [1, -1, -1])
 
 
+@pytest.mark.release
 def test_messages_stay_with_their_job_after_a_handoff(node: zhero.Node, tmp_path: Path) -> None:
     job = suspended(node, archive, {"size": 1, "parts": 1})
     for key in range(3):
@@ -408,6 +418,7 @@ def test_commands_show_a_waiting_job_and_send_its_message(node: zhero.Node, cli:
     assert "finished" in cli("send", job.id, "approval", "true", code=1)
 
 
+@pytest.mark.release
 def test_command_and_dashboard_add_to_a_queue_and_show_children(node: zhero.Node, cli: Cli) -> None:
     orders = zhero.Message("orders", int, queued=True)
 
@@ -445,7 +456,7 @@ def test_command_retries_a_job_from_a_step(node: zhero.Node, cli: Cli) -> None:
     assert calls.count(7) == 2
 
 
-@pytest.mark.parametrize("source", ["cluster", "journals"])
+@pytest.mark.parametrize("source", variants(["cluster", "journals"], in_ci=["cluster"]))
 def test_export_keeps_steps_and_messages(node: zhero.Node, cli: Cli, tmp_path: Path, source: str) -> None:
     file, size = tmp_path / "jobs.jsonl", 104_000  # Ten results almost fill the record.
     jobs = [suspended(node, archive, {"size": size, "parts": 10}, id=id) for id in ("archive-1", None)]

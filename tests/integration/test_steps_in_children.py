@@ -27,6 +27,7 @@ async def test_cancelled_job_cleans_up_for_longer_than_its_grace_period(tmp_path
         await asyncio.gather(*[cancel(task, it) for task in (app.plain, app.coroutine) for it in (False, True)])
 
 
+@pytest.mark.release
 async def test_step_under_an_alarm_signal_is_refused(tmp_path):
     async with zhero.Node([app.with_alarm]):
         job = await app.with_alarm.enqueue(str(tmp_path / "effects"))

@@ -166,6 +166,7 @@ def test_job_continues_in_both_directions(deployment, release):
     assert {text: count for text, count in effects.items() if count > 1} == {}
 
 
+@pytest.mark.release
 def test_job_that_this_release_has_begun_keeps_the_previous_release_out(deployment):
     new = deployment.start(CURRENT, "node")
     job = new("(await notify.enqueue()).id")
@@ -175,6 +176,7 @@ def test_job_that_this_release_has_begun_keeps_the_previous_release_out(deployme
     assert new("len(hub.members())") == 1
 
 
+@pytest.mark.release
 def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating_it(deployment):
     old = deployment.start("0.4.0", "node")
     job = old("(await notify.enqueue()).id")
@@ -186,6 +188,7 @@ def test_step_with_the_name_of_a_saved_one_fails_an_old_job_instead_of_repeating
     assert (deployment.folder / "effects").read_text() == "mail 7\n"
 
 
+@pytest.mark.release
 def test_previous_release_does_not_take_the_error_of_an_interrupted_wait_for_a_message(deployment):
     new, idle = start_with_old_member(deployment)
     job = new("(await impatient.enqueue()).id")

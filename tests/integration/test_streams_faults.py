@@ -116,6 +116,7 @@ async def test_client_continues_without_a_reset_when_its_node_is_killed(nodes):
         await client.__aexit__(None, None, None)
 
 
+@pytest.mark.release
 async def test_child_process_redacts_withdraws_continues_and_sends_its_last_parts(nodes):
     async with zhero.Node([], cluster="streams", workers=0) as reader:
         await nodes.start("worker-1", reader)
@@ -157,6 +158,7 @@ hub = zhero.Client("up") if name == "client" else zhero.Node(tasks, cluster="up"
 """
 
 
+@pytest.mark.release
 def test_output_is_read_across_a_rolling_upgrade(tmp_path):
     with Deployment(tmp_path, UPGRADE_APPLICATION) as deployment:
         old, new = deployment.start(PREVIOUS, "old"), deployment.start(CURRENT, "worker")

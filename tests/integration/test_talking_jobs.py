@@ -151,6 +151,7 @@ def test_no_message_or_outcome_is_lost_or_taken_twice(deployment, fault):
     assert_one_child_each(deployment)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("move", ["export", pytest.param("restart", marks=pytest.mark.release)])
 def test_waiting_jobs_move_to_another_node_with_one_slot_and_one_permit(deployment, move):
     node = deployment.start(CURRENT, "first")

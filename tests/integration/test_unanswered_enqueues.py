@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._runtime.channel import channel_of
 from zhero._runtime.client import channel as client_channel
@@ -91,7 +92,7 @@ async def finish_jobs(node):
     await until(is_empty)
 
 
-@pytest.mark.parametrize("moment", ["before storing", "before replying"])
+@pytest.mark.parametrize("moment", variants(["before storing", "before replying"], in_ci=["before storing"]))
 @pytest.mark.parametrize(
     ("task", "delay_s"),
     [(plain, None), pytest.param(plain, 0.2, marks=RELEASE), pytest.param(unique, None, marks=RELEASE)],
@@ -103,6 +104,7 @@ async def test_jobs_run_once_if_the_node_dies_during_the_call(tmp_path, moment, 
         assert (len(jobs), sorted(runs)) == (2, [1, 2])
 
 
+@pytest.mark.release
 async def test_at_most_once_job_is_confirmed_if_a_backup_has_it(tmp_path):
     async with client_of_a_failing_node("before replying", tmp_path) as (client, second):
         await once.on(client).enqueue(1)
@@ -117,6 +119,7 @@ async def test_at_most_once_job_is_not_sent_again_because_a_journal_may_have_it(
         assert (await second.all_jobs(), runs) == ({}, [])
 
 
+@pytest.mark.release
 async def test_job_is_not_sent_again_while_its_node_is_only_blocked(tmp_path, monkeypatch):
     monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.2)
     async with client_of_a_failing_node("blocked", tmp_path) as (client, second):

@@ -128,6 +128,7 @@ def test_node_with_a_newer_protocol_version_cannot_join_and_both_nodes_log_why(
     run(work())
 
 
+@pytest.mark.release
 def test_client_error_names_the_nodes_protocol_version() -> None:
     async def work() -> None:
         with other_build(NEXT_VERSION_PATCH) as child:

@@ -147,6 +147,7 @@ def test_dashboard_token_works_on_every_server_process_and_survives_a_restart(tm
         assert print_token(tmp_path) == token
 
 
+@pytest.mark.release
 def test_dashboard_behind_nginx_needs_the_token(tmp_path):
     nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if nginx is None:

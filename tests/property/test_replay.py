@@ -246,7 +246,7 @@ def restart_after_every_save(monkeypatch):
     monkeypatch.setattr(RunState, "save", save_and_yield)
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(150), slow=12))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(150), slow=1))
 async def test_restarts_change_neither_the_effects_nor_the_result(seed, monkeypatch):
     monkeypatch.setattr(memory_waits, "LASTING_S", 0)
     rng, effects = random.Random(seed), []
@@ -328,7 +328,7 @@ async def run_long_job(generations, redone_index, seconds, letter_count, *, rest
     return result, Counter(interpreter.effects), Counter(output)
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(100), slow=6))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(100), slow=1))
 async def test_restarts_change_nothing_in_a_long_program(seed, monkeypatch):
     monkeypatch.setattr(memory_waits, "LASTING_S", 0)
     rng = random.Random(seed)

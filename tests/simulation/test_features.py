@@ -47,6 +47,7 @@ def test_command_line_refuses_an_unknown_feature(capsys: pytest.CaptureFixture[s
     assert "unknown feature 'uniq'" in capsys.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", seeds_by_tier(range(3), slow=1))
 def test_node_returns_after_hours_to_a_cluster_of_new_nodes(seed: int) -> None:
     scenario = Scenario(nodes=3, hosts=3, profile="fast", calm=True)

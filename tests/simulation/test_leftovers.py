@@ -49,12 +49,14 @@ def test_finished_job_outside_a_shard_is_a_leftover(simulation: Simulation) -> N
         simulation.check_liveness()
 
 
+@pytest.mark.release
 def test_shard_that_is_neither_served_nor_a_replica_is_a_leftover(simulation: Simulation) -> None:
     keep_in_engine(simulation, new_shard(simulation))
     with pytest.raises(InvariantViolation, match="web-1 keeps an unused copy of a shard"):
         simulation.check_liveness()
 
 
+@pytest.mark.release
 def test_replica_of_a_shard_that_no_node_serves_is_a_leftover(simulation: Simulation) -> None:
     shard_id = ShardId("own", simulation.live_nodes[1].incarnation, 7)
     simulation.node.engine.status.replicas.restore(shard_id, Replica(new_shard(simulation), 0, 0))
@@ -62,6 +64,7 @@ def test_replica_of_a_shard_that_no_node_serves_is_a_leftover(simulation: Simula
         simulation.check_liveness()
 
 
+@pytest.mark.release
 def test_engine_that_never_becomes_idle_is_detected(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EngineStatus, "is_stable", property(lambda engine: False))
     with pytest.raises(InvariantViolation, match="web-1 is still busy"):

@@ -100,7 +100,7 @@ def test_running_a_job_on_another_node_needs_one_assignment_and_one_result_messa
     assert counts[AppendEntries] <= 60
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_number_of_flow_control_messages_does_not_grow_with_the_backlog() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     flow_control_counts: list[int] = []
@@ -221,7 +221,7 @@ def test_new_members_share_a_backlog_evenly() -> None:
 # --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(DRAWS), quick=3, slow=7))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(DRAWS), quick=1))
 def test_broadcast_finishes_although_members_die_stall_and_join(seed: int) -> None:
     rng = Random(seed)
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=100)

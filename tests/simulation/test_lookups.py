@@ -235,7 +235,7 @@ def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Cal
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", variants("abc", in_ci=["a"]))
-@pytest.mark.parametrize("is_graceful", [False, True])
+@pytest.mark.parametrize("is_graceful", variants([False, True], in_ci=[False]))
 def test_jobs_are_found_during_a_full_restart(first: str, is_graceful: bool) -> None:
     script = cluster()
     calls = store_jobs(script, "b")

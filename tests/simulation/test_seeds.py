@@ -76,7 +76,7 @@ def test_fifty_nodes_started_together_agree_on_membership_within_five_seconds() 
     assert find_disagreement(simulation.live_nodes) == ""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     traces = {
         subprocess.run(

@@ -109,6 +109,7 @@ async def test_operator_sets_changes_and_resets_overrides(browser: Browser, node
         assert await node.limit_overrides() == []
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("count", [120, pytest.param(10_000, marks=pytest.mark.release)])
 async def test_read_only_user_finds_one_of_many_keys(browser: Browser, node: zhero.Node, count: int) -> None:
     for customer in range(count):

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.seeds import variants
 from zhero._api.exports import file_format, text_lines
 from zhero._api.exports.contents import Contents, ExportedJob, ExportedSchedule, no_progress
 from zhero._api.exports.file_format import export_lines, parse_export, read_export, write_export
@@ -148,7 +149,7 @@ def test_truncation_at_any_byte_is_reported_with_its_line() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(1, len(LINES) + 1))
+@pytest.mark.parametrize("number", variants(range(1, len(LINES) + 1), in_ci=[2]))
 def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
     line = LINES[number - 1]
     for offset in range(len(line) - 1):

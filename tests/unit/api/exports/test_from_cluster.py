@@ -9,6 +9,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, T, form_cluster, owner_of
 from tests.support.exports import asking, export, load, other_than_owner, stored_count
 from tests.support.flows import FLOW, enqueue_call, step
+from tests.support.seeds import variants
 from zhero._api.exports.contents import no_progress
 from zhero._api.exports.from_cluster import contents_of_cluster
 from zhero._core.calls import exports
@@ -100,8 +101,8 @@ def test_export_starts_again_if_too_many_jobs_are_enqueued_before_the_check(monk
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("call_number", range(1, 12))
-@pytest.mark.parametrize("leaver", ["owner", "member"])
+@pytest.mark.parametrize("call_number", variants(range(1, 12), in_ci=[5]))
+@pytest.mark.parametrize("leaver", variants(["owner", "member"], in_ci=["owner"]))
 def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, call_number: int) -> None:
     cluster, jobs = cluster_with_jobs()
     asked = other_than_owner(cluster)

@@ -11,7 +11,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load, other_than_owner, stored_count
 from tests.support.restarts import crash, restart
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero._api.exports.contents import Contents
 from zhero._core.calls.restores import STAGED_TTL_MS
 from zhero._model.codec.restores import encode_part
@@ -108,7 +108,7 @@ def test_repeated_import_adds_nothing_after_the_jobs_are_forgotten(contents: Con
     assert run_counts(cluster, contents) == Counter(contents.jobs.keys())
 
 
-@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9], slow=2))
+@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9], slow=1))
 def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents, step: int) -> None:
     cluster, calls = form_cluster("a", "b"), list[Call]()
     peer = other_than_owner(cluster)
@@ -134,8 +134,8 @@ def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents
     assert stored_count(cluster) == COUNT
 
 
-@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9, 10], slow=2))
-@pytest.mark.parametrize("fault", ["dies", "leaves"])
+@pytest.mark.parametrize("step", seeds_by_tier([3, 7, 1, 2, 4, 5, 6, 8, 9, 10], slow=1))
+@pytest.mark.parametrize("fault", variants(["dies", "leaves"], in_ci=["dies"]))
 def test_import_outlasts_the_loss_of_the_owner(contents: Contents, fault: str, step: int) -> None:
     cluster, calls = form_cluster("a", "b", "c"), list[Call]()
     owner, peer = owner_of(cluster), other_than_owner(cluster)
@@ -158,7 +158,7 @@ def test_import_outlasts_the_loss_of_the_owner(contents: Contents, fault: str, s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_ms", range(0, 24, 2))
+@pytest.mark.parametrize("after_ms", variants(range(0, 24, 2), in_ci=[4, 12]))
 def test_restart_of_all_nodes_during_the_commit_imports_all_or_nothing(contents: Contents, after_ms: int) -> None:
     cluster = form_cluster("a", "b", disks=True)
 

@@ -73,7 +73,7 @@ def run_groups(groups: Sequence[Sequence[Enqueue]], caller_name: str, *, merged:
     ]
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=10, slow=5))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=1))
 def test_merged_calls_have_the_same_results_as_separate_calls(seed: int) -> None:
     rng, groups, new_ids = Random(seed), list[list[Enqueue]](), iter(range(100, 1_000))
     for _ in range(4):

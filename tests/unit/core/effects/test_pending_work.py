@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.effects.pending_work import PendingWork
 from zhero._core.engine.rounds import Rounds
 from zhero._core.failover.placement import Placement
@@ -38,8 +39,8 @@ def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Count
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+@pytest.mark.parametrize("disks", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("names", variants(["a", "ab", "abc"], in_ci=["abc"]))
 def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, disks, monkeypatch):
     fast_path_result = run_workload(*names, disks=disks)
     monkeypatch.setattr(Rounds, "_is_steady", lambda self: False)

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero import __version__
 from zhero._core.effects.buffer import EffectBuffer
 from zhero._core.journal.writer import JournalWriter
@@ -156,7 +156,7 @@ def test_fencing_token_increases_although_power_failures_undo_the_restarts() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_daily_task_runs_despite_daily_restarts(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=5, disks=True, specs=(DAILY,))
     for _ in range(4):
@@ -423,7 +423,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
     assert sum(peer.is_owner for peer in peers) == 1
 
 
-@pytest.mark.parametrize("dies_after_ms", seeds_by_tier([None, 2, 1, 3, 5, 20], slow=2))
+@pytest.mark.parametrize("dies_after_ms", seeds_by_tier([None, 2, 1, 3, 5, 20], slow=1))
 def test_all_jobs_succeed_after_a_partition_gives_one_shard_two_primaries(
     dies_after_ms: int | None,
 ) -> None:
@@ -588,7 +588,7 @@ def test_failed_job_order_survives_a_restart() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [56, 444, 700])
+@pytest.mark.parametrize("seed", variants([56, 444, 700], in_ci=[56]))
 def test_recovery_creates_no_duplicate_jobs_when_nodes_have_different_disk_speeds(seed: int) -> None:
     """A replica is sometimes ahead of its primary's journal, on a different node each time."""
     rng = Random(seed)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
 from tests.support.pods import add_node, backups_of, job_count, settle
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero._core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero._model.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
 from zhero._model.schema.journal import DiskFault
@@ -168,7 +168,7 @@ def test_delayed_shard_leaves_a_node_whose_journal_has_failed() -> None:
 # --- restarts of the whole deployment ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("web_has_journal", [False, True])
+@pytest.mark.parametrize("web_has_journal", variants([False, True], in_ci=[False]))
 @pytest.mark.parametrize("gap_ms", seeds_by_tier([3, 0, 1_000], slow=1))
 @pytest.mark.parametrize("order", [(*WEB, *DISKS), (*DISKS, *WEB)], ids=["web first", "disks first"])
 def test_durable_nodes_keep_all_jobs_when_all_nodes_stop(

@@ -11,6 +11,7 @@ import pytest
 
 from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero import __version__
 from zhero._core.draining.successors import Successors
 from zhero._core.replication.readiness import Readiness
@@ -282,9 +283,9 @@ def test_jobs_survive_if_the_primary_is_killed_while_its_backup_leaves(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("name", ["a", "b", "c"])
-@pytest.mark.parametrize("count", [1, 60])
+@pytest.mark.parametrize("disks", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("name", variants(["a", "b", "c"], in_ci=["a"]))
+@pytest.mark.parametrize("count", variants([1, 60], in_ci=[60]))
 def test_last_backup_of_a_shard_waits_for_a_replacement_before_leaving_the_cluster(
     name: str, disks: bool, count: int
 ) -> None:
@@ -404,8 +405,8 @@ def test_jobs_survive_if_the_successor_is_killed_during_the_handoff() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["a", "b"])
-@pytest.mark.parametrize("after_ms", [0, 1])
+@pytest.mark.parametrize("name", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize("after_ms", variants([0, 1], in_ci=[0]))
 def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(name: str, after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     primary = cluster.peers[name]
@@ -428,8 +429,8 @@ def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(na
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["a", "b"])
-@pytest.mark.parametrize("works_ms", [20, 2_000])
+@pytest.mark.parametrize("name", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize("works_ms", variants([20, 2_000], in_ci=[20]))
 def test_cluster_has_one_owner_and_finishes_all_jobs_after_a_long_stall(name: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms, specs=(TICK,))
     peer = cluster.peers[name]
@@ -557,7 +558,7 @@ def test_stalled_owner_is_replaced_but_not_declared_dead() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["ab", "abcd"])
+@pytest.mark.parametrize("names", variants(["ab", "abcd"], in_ci=["abcd"]))
 def test_cluster_has_one_owner_and_one_schedule_after_a_partition_heals(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, specs=(TICK,))
     half = names[: len(names) // 2]
@@ -685,7 +686,7 @@ def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 6, 9, 15])
+@pytest.mark.parametrize("seed", variants([2, 6, 9, 15], in_ci=[2]))
 def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
     """The result may reach the new primary before the job does, or while the primary is not known."""
     rng = Random(seed)
@@ -980,7 +981,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("killed", ["none", "source", "successor"])
+@pytest.mark.parametrize("killed", variants(["none", "source", "successor"], in_ci=["none", "source"]))
 @pytest.mark.parametrize("has_replica", [pytest.param(True, marks=pytest.mark.release), False])
 def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
     killed: str, has_replica: bool, monkeypatch: pytest.MonkeyPatch

@@ -9,6 +9,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
+from tests.support.seeds import variants
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
 from zhero._core.dispatch.failure_handlers import append_final
 from zhero._core.failover import placement
@@ -44,8 +45,10 @@ def churn(cluster: Cluster, peer: Peer) -> Peer:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
-@pytest.mark.parametrize(("returning", "remembered_moves"), [("a", 1), ("a", 100), ("c", 1)])
+@pytest.mark.parametrize("delay_ms", variants([0, 2_000], in_ci=[0]), ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize(
+    ("returning", "remembered_moves"), variants([("a", 1), ("a", 100), ("c", 1)], in_ci=[("a", 1)])
+)
 def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(
     returning: str, remembered_moves: int, delay_ms: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.engine_cluster import ONCE, TICK, Cluster, T, form_cluster
 from tests.support.restarts import restart
+from tests.support.seeds import variants
 from zhero._core.engine.recovery import rebuild_shard
 from zhero._model.schema.entries import Put
 from zhero._model.schema.events import JobFinished
@@ -157,8 +158,8 @@ def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_pri
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay_ms", [0, 600_000], ids=["local queue", "delayed queue"])
-@pytest.mark.parametrize("is_primary_dead", [True, False])
+@pytest.mark.parametrize("delay_ms", variants([0, 600_000], in_ci=[0]), ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize("is_primary_dead", variants([True, False], in_ci=[True]))
 def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms: int) -> None:
     cluster = form_cluster("a", "b", slots=0)
     primary, backup = cluster.peers.values()

@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.events import JobFinished, OwnerChanged, TakeoverCompleted
 from zhero._model.schema.ids import JobId, child_job_id
 from zhero._model.schema.limits import Limits
@@ -46,8 +47,8 @@ def is_drained(cluster: Cluster) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_ms", [1, 3, 5, 20, 60, 200])
-@pytest.mark.parametrize("primary", ["a", "b"])
+@pytest.mark.parametrize("after_ms", variants([1, 3, 5, 20, 60, 200], in_ci=[1, 20]))
+@pytest.mark.parametrize("primary", variants(["a", "b"], in_ci=["a"]))
 def test_killing_a_primary_repeats_only_the_jobs_that_were_running_on_it(primary: str, after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30)
     peer = cluster.peers[primary]
@@ -549,7 +550,7 @@ def test_former_primary_learns_which_node_took_over_its_large_shard() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("names", ["ab", "abc"])
+@pytest.mark.parametrize("names", variants(["ab", "abc"], in_ci=["abc"]))
 def test_no_job_is_lost_if_the_new_primary_restarts_during_a_takeover(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, disks=True, limits=replace(TINY, backups=len(names) - 1))
     a = cluster.peers["a"]
@@ -615,7 +616,7 @@ def test_duplicate_job_ids_are_detected_while_the_new_owner_is_still_loading_job
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("back", [True, False])
+@pytest.mark.parametrize("back", variants([True, False], in_ci=[True]))
 def test_delayed_jobs_survive_if_the_new_owner_dies_while_loading_them(back: bool) -> None:
     cluster = form_cluster("a", "b", "c", "d", limits=replace(TINY, backups=2))
     first = owner(cluster)

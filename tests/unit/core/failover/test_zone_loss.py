@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster
 from tests.support.pods import add_node, job_count, settle
+from tests.support.seeds import variants
 from zhero._model.schema.events import OwnerChanged
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.requests import Leave
@@ -32,7 +33,7 @@ def lose_zone_a(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_ms", range(0, 60, 6))
+@pytest.mark.parametrize("after_ms", variants(range(0, 60, 6), in_ci=[12]))
 def test_zone_is_lost_while_one_of_its_nodes_leaves(after_ms: int) -> None:
     cluster = cluster_with_jobs()
     cluster.peers["a1"].ask(Leave(25_000))
@@ -42,7 +43,7 @@ def test_zone_is_lost_while_one_of_its_nodes_leaves(after_ms: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("after_ms", range(0, 60, 6))
+@pytest.mark.parametrize("after_ms", variants(range(0, 60, 6), in_ci=[12]))
 def test_zone_is_lost_while_its_durable_node_becomes_the_owner(after_ms: int) -> None:
     cluster = cluster_with_jobs()
     store = add_node(cluster, "a3", zone="a", has_disk=True)

@@ -205,7 +205,7 @@ def test_no_job_starts_while_its_end_could_not_be_recorded() -> None:
     assert cluster.repeated_jobs(jobs) == set()
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(range(20), quick=2, slow=6))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(20), quick=1))
 def test_journal_is_complete_after_random_failures(seed: int) -> None:
     rng = random.Random(seed)
     cluster, node = single_node()

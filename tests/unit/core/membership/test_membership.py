@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.events import (
     DeathCause,
     IdentityTaken,
@@ -598,8 +599,8 @@ def test_node_that_left_is_not_contacted_again() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("majority", [False, True])
-@pytest.mark.parametrize("later", ["leaves", "is killed", "is cut off", "stays"])
+@pytest.mark.parametrize("majority", variants([False, True], in_ci=[False]))
+@pytest.mark.parametrize("later", variants(["leaves", "is killed", "is cut off", "stays"], in_ci=["leaves"]))
 def test_node_that_left_raises_no_alarm_while_its_process_continues(later, majority) -> None:
     cluster = form_cluster("a", "b", "c", limits=Limits(majority=majority))
     a, b, c = cluster.peers.values()

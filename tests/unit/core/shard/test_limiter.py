@@ -12,6 +12,7 @@ from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, T, form_cluster
 from tests.support.limits import cluster_with, max_concurrency, max_starts_within, params_for
 from tests.support.restarts import crash, restart
+from tests.support.seeds import variants
 from zhero._core.journal import writer
 from zhero._core.shard.permits import STATES_MAX_COUNT, LimiterStates
 from zhero._model.codec.values import encode
@@ -301,8 +302,8 @@ def test_retry_counts_against_the_rate_limit() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
-@pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.parametrize(("starts", "per_ms"), variants([(20, 1_000), (1, 3_000), (3, 15_000)], in_ci=[(20, 1_000)]))
+@pytest.mark.parametrize("leaves", variants([False, True], in_ci=[True]))
 def test_rate_limit_is_respected_when_the_owner_changes(starts: int, per_ms: int, leaves: bool) -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)

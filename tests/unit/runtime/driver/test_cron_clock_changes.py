@@ -16,6 +16,7 @@ import pytest
 from apscheduler.triggers.cron import CronTrigger
 from croniter import croniter
 
+from tests.support.seeds import variants
 from zhero._model.cron.expressions import next_occurrence_ms
 
 CHANGES = {
@@ -151,7 +152,10 @@ def explain_difference(library: str, expression: str, zone: str, at: datetime, *
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("zone", "day"), [(zone, day) for zone, days in CHANGES.items() for day in days])
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    variants([(zone, day) for zone, days in CHANGES.items() for day in days], in_ci=[("Europe/Berlin", "2026-03-29")]),
+)
 def test_run_times_match_a_reference_cron_implementation_when_daylight_saving_time_changes(zone: str, day: str) -> None:
     since, until = window(zone, day)
     same: Counter[str] = Counter()

@@ -10,6 +10,7 @@ from itertools import pairwise
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
 from zhero._model.schema.events import JobFinished, JobRetried
 from zhero._model.schema.ids import JobId
@@ -189,7 +190,7 @@ def test_operator_sees_why_and_how_long_the_job_waits() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kills_after_ms", [300, 15_000])
+@pytest.mark.parametrize("kills_after_ms", variants([300, 15_000], in_ci=[300]))
 def test_innocent_jobs_of_other_primaries_are_not_poisoned(kills_after_ms: int) -> None:
     pods = Pods(5)
     pods.define_hog()

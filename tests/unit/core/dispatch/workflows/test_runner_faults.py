@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.ids import NO_JOB, JobId
 from zhero._model.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep
@@ -163,7 +163,9 @@ def run_scenario(
     }
 
 
-@pytest.mark.parametrize("inject_fault", [remove_member, partition_member, restart_all])
+@pytest.mark.parametrize(
+    "inject_fault", variants([remove_member, partition_member, restart_all], in_ci=[remove_member])
+)
 @pytest.mark.parametrize("seed", seeds_by_tier(range(2), slow=1))
 def test_workflow_results_are_unaffected_by_faults(seed: int, inject_fault: Callable[[Cluster, Random], None]) -> None:
     cluster, flows = run_scenario(Random(seed), inject_fault)
