@@ -112,11 +112,11 @@ RELEASE_SESSIONS = (
     "frameworks-fastapi-fastapi",
     "frameworks-flask-flask",
     "guides-local-development-local_development",
+    "guides-streams-streams",
     "production-backup-export_and_import",
     "production-checklist-settings",
     "production-dashboard-mounting_the_dashboard_in_your_application",
     "production-hosts-several_hosts",
-    "recipes-progress-bar-show_a_progress_bar",
     "start-tutorial-tutorial",
 )
 """Long sessions for the release tier. In CI, `test_server_stop.py` runs each framework under a server."""
@@ -154,7 +154,7 @@ DRIVEN_PAGES = {
     f"{driver.parent.name}-{driver.stem}": ROOT / "docs" / driver.relative_to(DRIVERS).with_suffix(".md")
     for driver in sorted(DRIVERS.glob("*/*.py"))
 }
-CI_PAGES = [f"guides-{name}" for name in ("enqueueing", "outbox", "results", "retries", "steps", "tasks")]
+CI_PAGES = [f"guides-{name}" for name in ("enqueueing", "outbox", "retries", "steps", "tasks")]
 """The pages whose drivers run in CI. The release tier runs the others."""
 
 

@@ -57,7 +57,7 @@ async def test_example_has_the_function_of_the_guide(example: str) -> None:
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
 @pytest.mark.parametrize("name", SERVERS)
 async def test_page_gets_whole_streams_across_a_restart(browser: Browser, tmp_path: Path, name: str) -> None:
-    script = "".join([*scripts_of("guides/streams.md"), *scripts_of("recipes/progress-bar.md")])
+    script = "".join(scripts_of("guides/streams.md"))
     elements = '<!doctype html><p id="output"></p><progress id="bar" value="0"></progress>'
     (tmp_path / "page.html").write_text(f'{elements}<script>const id = "count";\n{script}</script>')
     variables = {"ZHERO_DATA_DIR": str(tmp_path / "data"), "ZHERO_DRAIN_TIMEOUT": "1s"}

@@ -75,7 +75,7 @@ class Task(TaskBase):
             async def run(self, max_bytes: int) -> None: ...
 
     `docs/reference/options.md` lists the options with their defaults, and `docs/guides/tasks.md` has the rules for
-    enqueueing, order, periodic tasks and renames.
+    arguments, timeouts and renames.
     """
 
     # Each option is declared only here. After a change, run `python -m tests.reference_tables`, which writes the
@@ -328,8 +328,8 @@ class Task(TaskBase):
     def enqueue_sync(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job from synchronous code in any process, and block until it is accepted.
 
-        If no node is running, the job is written to the project's journal, where the next node finds it. See "Blocking
-        calls" in `docs/guides/tasks.md`.
+        If no node is running, the job is written to the project's journal, where the next node finds it. See
+        `docs/guides/enqueueing.md`.
 
         Example:
             ```python

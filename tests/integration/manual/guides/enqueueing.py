@@ -1,22 +1,32 @@
 import asyncio
 
-from invoices import payment_received, send, send_all, send_invoice
-from myapp import mail
+import pytest
+from fastapi import HTTPException
+from myapp import storage
+from reports import build_report, read_report, start_report
 
 import zhero
 
 
 async def main() -> None:
-    async with zhero.Node(tasks=[send_invoice]) as node:
-        await node.result((await send(17))["job"])
+    may_finish = asyncio.Event()
 
-        assert await payment_received(18) == {"job": "invoice-18", "is_duplicate": False}
-        assert await payment_received(18) == {"job": "invoice-18", "is_duplicate": True}
-        await node.result("invoice-18")
+    async def write_report(month: str) -> str:
+        await may_finish.wait()
+        return f"/files/{month}.pdf"
 
-        for job_id in (await send_all([1, 2, 3]))["jobs"]:
-            await node.result(job_id)
-    assert sorted(call.args[0] for call in mail.send_invoice.await_args_list) == [1, 2, 3, 17, 18]
+    storage.write_report.side_effect = write_report
+    async with zhero.Node(tasks=[build_report]) as node:
+        job_id = (await start_report("may"))["job"]
+        assert await read_report(job_id) == {"url": None}
+        may_finish.set()
+        await node.result(job_id)
+        assert await read_report(job_id) == {"url": "/files/may.pdf"}
+        with pytest.raises(HTTPException, match="404"):
+            await read_report("unknown")
+
+        jobs = await build_report.enqueue_many([{"month": "june"}, {"month": "july"}])
+        assert [await job.result() for job in jobs] == ["/files/june.pdf", "/files/july.pdf"]
 
 
 asyncio.run(main())

@@ -1,8 +1,9 @@
 import asyncio
+from types import SimpleNamespace
 
-from billing import charge
-from myapp import crm, payments
-from operations import downgrade, slow_down, upgrade
+from contacts import push_contact
+from exports import downgrade, export_contacts, start_trial
+from myapp import crm
 
 import zhero
 from tasks import sync_contact
@@ -22,23 +23,32 @@ async def sync(contact_id: int) -> None:
 
 async def main() -> None:
     crm.sync.side_effect = sync
-    async with zhero.Node(tasks=[sync_contact, charge], workers=8) as node:
+    async with zhero.Node(tasks=[sync_contact, push_contact, export_contacts], workers=8) as node:
         for job in await sync_contact.enqueue_many({"contact_id": number} for number in range(20)):
             await job.result()
         assert max(counts) == 3
 
-        await (await charge.enqueue(7, cents=500)).result()
-        payments.charge.assert_awaited_once_with(7, 500)
+        crm.post.side_effect = [
+            SimpleNamespace(status_code=status, headers={"Retry-After": "1"}) for status in (429, 200, 200, 200)
+        ]
+        for job in [await push_contact.enqueue(contact) for contact in range(3)]:
+            await job.result()
+        assert crm.post.await_count == 4
 
-        await slow_down(node)
-        await upgrade(node, 7)
-        effective = {item.name: item.effective for item in await node.limit_overrides(charge)}
-        assert effective == {
-            "provider": zhero.LimitValues(10, "10/s", 10),
-            "charge(customer_id)": zhero.LimitValues(5),
-        }
+        together = asyncio.Barrier(5)
+
+        async def export(customer: int) -> None:
+            await together.wait()
+
+        crm.export.side_effect = export
+        jobs = await export_contacts.enqueue_many([{"customer": 7}] * 5)
+        await start_trial(node, 7)
+        for job in jobs:
+            await job.result()
+        await node.set_limit("customers", key=7, running=20)
+        assert [(item.values.max_running, item.until) for item in await node.limit_overrides()] == [(20, None)]
         await downgrade(node, 7)
-        assert len(await node.limit_overrides()) == 1
+        assert await node.limit_overrides() == []
 
 
 asyncio.run(main())

@@ -1,43 +1,25 @@
 import asyncio
+from contextlib import contextmanager
 
-import myapp
+from app import answer, app
 from fastapi.testclient import TestClient
+from reader import read
 
-from zhero.testing import TestNode
-
-
-class Model:
-    """Replies with the words of the prompt, and fails once after the word "flaky"."""
-
-    has_failed = False
-
-    async def stream(self, prompt):
-        for word in prompt.split():
-            yield word + " "
-            if word == "flaky" and not self.has_failed:
-                self.has_failed = True
-                raise ConnectionError
+import zhero
 
 
-myapp.model = Model()
-
-from chat import answer, ask  # noqa: E402
-from review import approval, write_post  # noqa: E402
-from web import app  # noqa: E402
+@contextmanager
+def fail_first_run():
+    if zhero.current().attempt == 1:
+        zhero.emit("withdrawn ")
+    yield
+    if zhero.current().attempt == 1:
+        raise ConnectionError
 
 
 async def main() -> None:
-    async with TestNode([answer, write_post]) as node:
-        asking = asyncio.create_task(ask("a flaky model"))
-        while not asking.done():
-            await node.advance("1m")
-        assert asking.result() == "a flaky model "
-
-        job = await write_post.enqueue("bees")
-        await node.advance()
-        await approval.send(job.id, True)
-        text = "".join([part.value async for part in job.stream()])
-        assert text == "Outline a post about bees " + await job.result()
+    async with zhero.Node(tasks=[answer], middleware=[fail_first_run]):
+        assert await read(await answer.enqueue("a flaky model")) == "a flaky model "
 
 
 asyncio.run(main())

@@ -1,32 +1,29 @@
 import asyncio
 
 import albums
-import newsletter
 import pytest
-from myapp import crm, mail, storage
+from myapp import storage
 
 import zhero
 
 
-def send_newsletter(email: str) -> None:
-    if email == "bob":
-        raise ValueError("mailbox full")
+def resize(photo: str, width: int) -> str:
+    if photo == "broken":
+        raise ValueError("not an image")
+    return f"{photo}-{width}"
 
 
 async def main() -> None:
     storage.list.return_value = ["a", "b"]
-    storage.resize.side_effect = lambda photo, width: f"{photo}-{width}"
+    storage.resize.side_effect = resize
     storage.zip.side_effect = "+".join
     async with zhero.Node(tasks=albums) as node:
         assert await node.result(await albums.export_album(1)) == "a-800+b-800"
 
-    crm.subscribers.return_value = ["ann", "bob", "cy"]
-    mail.send_newsletter.side_effect = send_newsletter
-    async with zhero.Node(tasks=newsletter) as node:
-        with pytest.raises(zhero.JobFailed, match="send_issue"):
-            await node.result(await newsletter.send_newsletter())
-    text = "Delivered to ['ann', 'cy']. Errors: ['recipient 1: mailbox full']"
-    mail.send.assert_awaited_once_with("editor@example.com", text)
+        storage.list.return_value = ["a", "broken", "c"]
+        with pytest.raises(zhero.JobFailed, match="resize"):
+            await node.result(await albums.make_thumbnails(1))
+    storage.write_report.assert_awaited_once_with(["a-100", None, "c-100"], ["not an image"])
 
 
 asyncio.run(main())

@@ -2,7 +2,7 @@ import asyncio
 from types import SimpleNamespace
 
 from myapp import crm
-from search import Document, index, on_saved, reindex
+from search import Document, index, on_saved
 
 import zhero
 
@@ -16,7 +16,7 @@ async def main() -> None:
     crm.post.side_effect = respond
     async with zhero.Node(tasks=[index]) as node:
         await on_saved(Document(0, ""))
-        await reindex([Document(number, "text") for number in range(1, 99)])
+        await index.enqueue_many([Document(number, "text") for number in range(1, 99)])
         assert await (await index.enqueue(Document(99, "text"))).result() == 99
         (failed,) = (await node.failed_jobs()).values()
         assert failed.params == {"item": {"id": 0, "text": ""}}
