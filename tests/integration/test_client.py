@@ -43,7 +43,7 @@ from zhero._model.schema.requests import (
 from zhero._model.schema.selectors import Selector
 from zhero._model.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 from zhero._runtime.channel import channel_of
-from zhero._runtime.client import channel as client_channel
+from zhero._runtime.client import link, router
 from zhero._runtime.discovery.directory import Directory, NodeEntry
 from zhero._runtime.network.transport import Transport
 from zhero._system.errors import (
@@ -470,7 +470,7 @@ def test_client_waits_longer_for_an_enqueue_reply_than_for_a_query_reply(
 def test_client_requests_a_result_again_if_the_reply_is_lost(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_channel, "LONG_CALL_RESEND_S", 0.1)
+    monkeypatch.setattr(link, "LONG_CALL_RESEND_S", 0.1)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -490,7 +490,7 @@ def test_client_requests_a_result_again_if_the_reply_is_lost(
 def test_resent_cancellation_is_counted_or_reported_as_unknown(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch, result_ttl_ms: int
 ) -> None:
-    monkeypatch.setattr(client_channel, "LONG_CALL_RESEND_S", 0.1)
+    monkeypatch.setattr(link, "LONG_CALL_RESEND_S", 0.1)
     monkeypatch.setitem(globals(), "SPECS", [TaskSpec("add", result_ttl_ms=result_ttl_ms)])
 
     async def work() -> None:
@@ -521,8 +521,8 @@ def test_client_raises_an_error_when_the_node_stops_replying(own_runtime_dir: Pa
 
 
 def test_waiting_for_a_result_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
-    monkeypatch.setattr(client_channel, "LONG_CALL_RECONNECT_S", 0.5)
+    monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(router, "LONG_CALL_RECONNECT_S", 0.5)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
@@ -539,18 +539,14 @@ def test_waiting_for_a_result_fails_when_the_node_dies(own_runtime_dir: Path, mo
 def test_client_keeps_waiting_for_a_result_while_the_node_is_responsive(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.02)
+    monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.02)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
             node.set_capacity(1)
             job = await client.enqueue("add")
             waiting = asyncio.ensure_future(job.result())
-            await until(
-                lambda: (
-                    sum(isinstance(item, Hello) for item in node.received) > 3 * client_channel.UNANSWERED_HELLOS_MAX
-                )
-            )
+            await until(lambda: sum(isinstance(item, Hello) for item in node.received) > 3 * link.UNANSWERED_HELLOS_MAX)
             assert not waiting.done()
             node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
             assert await waiting == 7
@@ -574,7 +570,7 @@ def test_closing_the_client_fails_calls_that_wait_for_a_result(own_runtime_dir: 
 def test_client_repeats_the_handshake_when_its_node_restarts_at_the_same_endpoint(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.05)
     bind = f"tcp://127.0.0.1:{free_port()}"
 
     async def work() -> None:
@@ -664,7 +660,7 @@ def test_at_most_once_job_goes_to_a_second_node_only_if_the_first_has_exited(
 ):
     """The two nodes do not know each other, like the sides of a network partition."""
     if fault == "partition":
-        monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.2)
+        monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.2)
 
     async def work():
         async with two_nodes(own_runtime_dir, timeout=2) as (client, node, other):

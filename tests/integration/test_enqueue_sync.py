@@ -24,6 +24,7 @@ import zhero
 from tests.support.waiting import until_sync
 from zhero._api.client import session
 from zhero._api.commits.inbox_writer import InboxWriter
+from zhero._runtime.client.link import NodeLink
 from zhero._runtime.discovery.secrets import generate
 from zhero._runtime.storage.inbox import reader, relay
 from zhero._system.os.locks import try_lock
@@ -270,13 +271,13 @@ def test_call_that_a_node_may_have_received_is_not_written_to_the_journal(
         process.send_signal(signal.SIGSTOP)
         os.waitpid(process.pid, os.WUNTRACED)
         # The process dies once the call has been sent to it.
-        send = session.SessionClient.ask
+        send = NodeLink.ask
 
         async def send_and_kill(client: Any, call: Any) -> Any:
             asyncio.get_running_loop().call_soon(process.kill)
             return await send(client, call)
 
-        monkeypatch.setattr(session.SessionClient, "ask", send_and_kill)
+        monkeypatch.setattr(NodeLink, "ask", send_and_kill)
         with pytest.raises(zhero.NotReached, match=r"unknown whether job [0-9a-f]{32} of task where was enqueued"):
             where.enqueue_sync()
     assert not waiting(project / "inbox")

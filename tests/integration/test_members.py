@@ -23,7 +23,7 @@ from tests.support.processes import needs_proc
 from tests.support.waiting import until
 from zhero._model.schema.ids import NodeId
 from zhero._model.views.events import MemberEventKind
-from zhero._runtime.client import channel as client_channel
+from zhero._runtime.client import link
 from zhero._runtime.discovery.directory import Directory, NodeEntry
 from zhero._runtime.discovery.seeds import REFRESH_INTERVAL_S
 
@@ -417,8 +417,9 @@ def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
     asyncio.run(main())
 
 
-def test_client_continues_with_a_node_that_has_rejoined(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_channel, "UNANSWERED_HELLOS_MAX", 1_000)  # It must not find the node by giving up on it.
+@pytest.mark.parametrize("first_call", ["enqueue", pytest.param("stop_task", marks=pytest.mark.release)])
+def test_client_continues_with_a_node_that_has_rejoined(monkeypatch: pytest.MonkeyPatch, first_call: str) -> None:
+    monkeypatch.setattr(link, "UNANSWERED_HELLOS_MAX", 1_000)  # It must not find the node by giving up on it.
 
     async def main() -> None:
         async with zhero.Node([add], name="one", **QUICK) as one, child("two") as process:
@@ -432,6 +433,9 @@ def test_client_continues_with_a_node_that_has_rejoined(monkeypatch: pytest.Monk
                 finally:
                     process.send_signal(signal.SIGCONT)
                 await wait_joined(one, others=("two",))
+                if first_call == "stop_task":  # It is never resent, so its only try must reach the new incarnation.
+                    with pytest.raises(zhero.TaskInvalid, match="not periodic"):  # the node's reply
+                        await client.stop_task("add")
                 jobs = await asyncio.gather(*[add.on(client).enqueue(a=number, b=1) for number in range(5)])
                 assert [await job.result() for job in jobs] == [1, 2, 3, 4, 5]
 

@@ -19,7 +19,8 @@ from tests.support.waiting import until
 from zhero._api.client import session
 from zhero._api.node import standby
 from zhero._dashboard.readiness import why_not_ready
-from zhero._runtime.client.channel import ClientChannel
+from zhero._runtime.client.link import NodeLink
+from zhero._runtime.client.search import NodeFinder
 from zhero.fastapi import lifespan
 from zhero.testing import TestNode
 
@@ -65,14 +66,14 @@ def has_joined(node):
 
 async def connected_node(hub):
     """Return the name of the node that answers the next call of a client, or of a node that is a client."""
-    names, ask = [], ClientChannel.ask
+    names, ask = [], NodeLink.ask
 
     async def record(channel, call):
         answer = await ask(channel, call)
         names.append(channel.welcome.member.name)
         return answer
 
-    with mock.patch.object(ClientChannel, "ask", record):
+    with mock.patch.object(NodeLink, "ask", record):
         await hub.stats()
     return names[-1]
 
@@ -195,14 +196,14 @@ async def test_call_of_a_new_client_node_waits_for_the_first_member():
 
 async def test_client_node_waits_for_a_member_that_misses_its_first_handshake(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    failures, open_channel = [zhero.NotReached("no reply")], session.SessionClient.open
+    failures, find = [zhero.NotReached("no reply")], NodeFinder.find
 
-    async def fail_once(client):
+    async def fail_once(finder, *arguments):
         if failures:
             raise failures.pop()
-        await open_channel(client)
+        return await find(finder, *arguments)
 
-    monkeypatch.setattr(session.SessionClient, "open", fail_once)
+    monkeypatch.setattr(NodeFinder, "find", fail_once)
     async with nodes("member", "web", nodes_per_host=1, data_dir="auto") as [_, web]:
         assert await (await where.on(web).enqueue()).result() == "member"
     assert not failures

@@ -12,7 +12,7 @@ import zhero
 from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._runtime.channel import channel_of
-from zhero._runtime.client import channel as client_channel
+from zhero._runtime.client import link
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 RELEASE = pytest.mark.release
@@ -121,7 +121,7 @@ async def test_at_most_once_job_is_not_sent_again_because_a_journal_may_have_it(
 
 @pytest.mark.release
 async def test_job_is_not_sent_again_while_its_node_is_only_blocked(tmp_path, monkeypatch):
-    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.2)
+    monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.2)
     async with client_of_a_failing_node("blocked", tmp_path) as (client, second):
         enqueuing = asyncio.ensure_future(plain.on(client).enqueue(1))
         await until(lambda: channel_of(client).welcome.member.name == "second")

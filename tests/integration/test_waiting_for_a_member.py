@@ -11,7 +11,7 @@ from tests.support.waiting import until
 from zhero._api.node import standby
 from zhero._dashboard.readiness import why_not_ready
 from zhero._model.schema.requests import ClientRequest
-from zhero._runtime.client import channel as client_channel
+from zhero._runtime.client import link
 from zhero._runtime.driver.driver import Driver
 from zhero._runtime.network.connection import ClientConnection
 
@@ -154,7 +154,7 @@ async def test_wait_ends_with_an_error_and_nothing_is_enqueued():
 
 
 async def test_member_that_was_only_silent_is_used_again(monkeypatch):
-    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(link, "HELLO_INTERVAL_S", 0.05)
     member, web = node("member", 1), node("web", 0)
     await asyncio.to_thread(member.start)
     try:
@@ -165,7 +165,7 @@ async def test_member_that_was_only_silent_is_used_again(monkeypatch):
             await until(gates["started"].is_set)
             with pytest.raises(zhero.NotReached, match="stopped responding"):
                 await web.stop_task("post")
-            monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 60)
+            monkeypatch.setattr(link, "HELLO_INTERVAL_S", 60)
             gates["may_end"].set()
             jobs = [post.on(web).enqueue_soon(number) for number in range(5)]
             await jobs[-1].result()

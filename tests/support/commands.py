@@ -43,7 +43,6 @@ class FakeClient(Client):
         self.calls: list[Call] = []
         self._answer_to = node
         self._own_channel = FunctionChannel(self._answer)
-        self._own_channel.cluster = self.settings.as_cluster()
         self._own_channel.ids = iter(IdSource(1).take, None)
 
     def _answer(self, call: Call) -> Answer:

@@ -1,7 +1,7 @@
 """The *channel* through which a node or a client sends calls to the cluster, and blocking versions of async methods.
 
 A `Hub` has the public operations, and holds a channel that carries their calls. There is one channel for each way to
-reach an engine: in this process, in the parent process, over a socket, or over a socket with the inbox as a fallback.
+reach an engine: in this process, in the parent process, or over a socket.
 """
 
 import asyncio

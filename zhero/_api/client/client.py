@@ -1,15 +1,12 @@
 """The `Client`, which sends calls to a running node without joining the cluster."""
 
-import asyncio
-import concurrent.futures
-import threading
 from collections.abc import Iterable
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
 from zhero._runtime.channel import require_no_event_loop
-from zhero._runtime.client.channel import ClientChannel
+from zhero._runtime.client.router import NodeWait
 from zhero._runtime.executor.context import refuse_in_dry_run
 from zhero._runtime.settings import resolve as settings
 from zhero._system.concurrency.greenlets import refuse_greenlets
@@ -18,6 +15,7 @@ from zhero._system.units import DURATION_TEXT, Duration, parse_duration
 
 from ..hub import Hub
 from ..tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
+from .channel import RemoteChannel
 
 
 class Client(Hub):
@@ -80,60 +78,45 @@ class Client(Hub):
             raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds, a timedelta, or {DURATION_TEXT}")
         if timeout_s <= 0:
             raise ConfigError(f"timeout = {timeout!r}: this leaves no time for a reply: pass a positive duration")
-        self._own_channel = ClientChannel(self.settings, timeout_s)
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._own_channel = RemoteChannel(self.settings, NodeWait(timeout_s))
 
     @property
-    def _channel(self) -> ClientChannel:
+    def _channel(self) -> RemoteChannel:
         refuse_in_dry_run()
         return self._own_channel
 
     def _runs_on(self, loop: object) -> bool:
-        return self._loop is loop
+        return self._own_channel.runs_on(loop)
 
     @property
     def cluster(self) -> str:
         """The name of the cluster."""
-        return self._channel.cluster.name
+        return self.settings.cluster
 
     async def __aenter__(self) -> Self:
         refuse_greenlets()
-        await self._channel.open()
+        await self._channel.aopen()
         self._payload_max_bytes = self._channel.welcome.payload_max_bytes
-        self._loop, self._closed = asyncio.get_running_loop(), asyncio.Event()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # After a cancellation or a KeyboardInterrupt, close immediately.
-        await self._channel.close(waits_for_enqueues=kind is None or issubclass(kind, Exception | Signal))
-        self._closed.set()
+        await self._channel.aclose(waits_for_enqueues=not _is_interruption(kind))
 
     def __enter__(self) -> Self:
         require_no_event_loop("with zhero.Client()", "use `async with zhero.Client()` here")
-        refuse_greenlets()  # before an event loop runs in a greenlet
-        opened: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._thread = threading.Thread(
-            target=asyncio.run, args=[self._serve(opened)], name="zhero-client", daemon=True
-        )
-        self._thread.start()
-        opened.result()
+        refuse_greenlets()
+        self._channel.open()
+        self._payload_max_bytes = self._channel.welcome.payload_max_bytes
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._loop is not None
-        asyncio.run_coroutine_threadsafe(self.__aexit__(kind, error, trace), self._loop).result()
-        self._thread.join()
+        self._channel.close(waits_for_enqueues=not _is_interruption(kind))
 
-    async def _serve(self, opened: concurrent.futures.Future[None]) -> None:
-        """Open the client and wait until it is closed. `with Client()` runs this coroutine in a background thread."""
-        try:
-            await self.__aenter__()
-        except BaseException as error:
-            opened.set_exception(error)
-            return
-        opened.set_result(None)
-        await self._closed.wait()
+
+def _is_interruption(kind: type[BaseException] | None) -> bool:
+    """Return whether a block has ended by a cancellation or a `KeyboardInterrupt`, after which nothing may wait."""
+    return kind is not None and not issubclass(kind, Exception | Signal)

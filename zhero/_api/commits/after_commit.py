@@ -17,7 +17,7 @@ from functools import partial
 from zhero._model.schema.ids import display_id
 from zhero._model.schema.requests import Accepted, Answer, Enqueue, Refused
 from zhero._runtime.channel import error_for
-from zhero._runtime.client.channel import NotSent
+from zhero._runtime.client.repeats import NotSent
 from zhero._runtime.settings.settings import Settings
 from zhero._system.concurrency.blocking import in_thread, running_loop
 from zhero._system.diagnostics.logger import LOG

@@ -1,5 +1,6 @@
 """The rules for the journal's inbox: which calls may wait there, where a node will find them, and how many fit."""
 
+import asyncio
 import errno
 import math
 import os
@@ -19,6 +20,8 @@ INBOX_MAX_COUNT = 100_000
 """The maximum number of calls in the inbox, unless `max_jobs` is lower."""
 RECOUNT_INTERVAL_S = 1.0
 """How long a writer counts only its own files. Listing the inbox for each call would take quadratic time."""
+PICKUP_POLL_S = 0.05
+"""The interval at which a writer checks whether a node has taken a job from the inbox."""
 
 
 class InboxWriter:
@@ -104,6 +107,12 @@ class InboxWriter:
         entries = [] if self._inbox is None else self._inbox.entries()
         return [entry for entry in entries if entry.job == job or job in self._batches.get(entry, ())]
 
-    def is_waiting(self, entry: InboxEntry) -> bool:
-        """Return whether a call is still in the inbox."""
-        return self._inbox is not None and entry in self._inbox
+    async def wait_for_pickup(self, entries: list[InboxEntry], timeout_s: float | None) -> bool:
+        """Wait until a node has taken these calls from the inbox. Return False after the timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self._inbox is not None and any(entry in self._inbox for entry in entries):
+                    await asyncio.sleep(PICKUP_POLL_S)
+        except TimeoutError:
+            return False
+        return True

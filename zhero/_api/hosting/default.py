@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from typing import Any, Unpack, cast
 
 from zhero._runtime.channel import channel_of, require_no_event_loop
+from zhero._runtime.client.search import ZHERO_RUN
 from zhero._runtime.settings.process_kind import fixture_hint, is_test
 from zhero._runtime.settings.resolve import resolve
 from zhero._system.errors import NotBound
 
-from ..client.producer import ZHERO_RUN, Producer
+from ..client.producer import Producer
 from ..hub import Hub
 from ..node.node import Node
 from ..tasks import running_nodes

@@ -10,24 +10,23 @@ then, the calls of the clients wait. They never use the inbox, where the calls o
 """
 
 import asyncio
-import concurrent.futures
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 
-from zhero._model.schema.requests import Answer, Call, Enqueue, GetStatus, Refusal, Refused
-from zhero._runtime.client.channel import NotSent
+from zhero._model.schema.requests import Enqueue, Refusal, Refused
+from zhero._runtime.client.router import NodeWait
 from zhero._runtime.discovery.places import Places
 from zhero._runtime.driver.driver import Driver
 from zhero._runtime.driver.node_channel import NodeChannel
 from zhero._runtime.settings.process_kind import is_gunicorn
 from zhero._runtime.settings.settings import GUNICORN_CALL_WAIT_MS, Settings
 from zhero._runtime.storage.journal.data_dir import is_disk_fault
-from zhero._system.concurrency.blocking import in_thread, running_loop
+from zhero._system.concurrency.blocking import in_thread
 from zhero._system.diagnostics.logger import LOG
-from zhero._system.errors import DataDirInvalid, DataDirLocked, NotReached, RuntimeDirInvalid, TaskNotFound
+from zhero._system.errors import DataDirInvalid, DataDirLocked, RuntimeDirInvalid, TaskNotFound
 
-from ..client.producer import ProducerChannel
-from ..client.session import TIMEOUT_S, NodeWait, Session, new_session
+from ..client.channel import RemoteChannel
+from ..client.session import TIMEOUT_S
 
 PLACE_POLL_S = 0.2
 """The interval at which a node without a place tries to take one."""
@@ -52,7 +51,20 @@ class Standby:
     def __init__(
         self, settings: Settings, node_channel: NodeChannel, open_member: OpenMember, *, waits_for_disk: bool
     ) -> None:
-        self.channel = _StandbyChannel(settings, lambda: node_channel.driver is None)
+        timeout_s = max(TIMEOUT_S, settings.accept_timeout)
+        # The next member may start only after the graceful stop of the previous one.
+        wait_s = settings.drain_timeout + timeout_s
+        if is_gunicorn():
+            wait_s = min(wait_s, GUNICORN_CALL_WAIT_MS / 1000)
+        self._wait = NodeWait(
+            timeout_s,
+            wait_s,
+            START_HINT,
+            stays_connected=lambda: node_channel.driver is None,
+            wait_for_newer_node=self._wait_for_newer_member,
+        )
+        self.channel = RemoteChannel(settings, self._wait)
+        self._calls_for_newer_code = 0  # the enqueue calls that wait for a member with this process's code
         self._settings = settings
         self._node_channel = node_channel
         self._open_member = open_member
@@ -93,7 +105,7 @@ class Standby:
                 if (driver := await self._try_to_join()) is not None:
                     return driver
                 pause_s = PLACE_POLL_S
-                self.channel.set_disk_fault("")
+                self._set_disk_fault("")
             except Exception as error:  # The application keeps running, so no caller could catch this.
                 self._report(error)
                 pause_s = RETRY_S
@@ -119,7 +131,7 @@ class Standby:
         self._places.close_in_child()
 
     async def _try_to_join(self) -> Driver | None:
-        if not self._places.take(may_use_spare=self.channel.calls_for_newer_code > 0):
+        if not self._places.take(may_use_spare=self._calls_for_newer_code > 0):
             return None
         async with AsyncExitStack() as attempt:
             attempt.callback(self._places.release)
@@ -129,7 +141,7 @@ class Standby:
                 waiting = asyncio.create_task(self._wait_for_regular_place())
                 attempt.callback(lambda: waiting.get_loop().is_closed() or waiting.cancel())
             self._stack.push_async_exit(attempt.pop_all())
-        self.channel.set_disk_fault("")
+        self._set_disk_fault("")
         return driver
 
     async def _wait_for_regular_place(self) -> None:
@@ -139,7 +151,7 @@ class Standby:
             await asyncio.sleep(PLACE_POLL_S)
 
     def _report(self, error: Exception) -> None:
-        self.channel.set_disk_fault(str(error) if is_disk_fault(error) else "")
+        self._set_disk_fault(str(error) if is_disk_fault(error) else "")
         problem, self._last_problem = self._last_problem, str(error)
         if problem != str(error):
             log = LOG.warning if isinstance(error, DataDirLocked) else LOG.error
@@ -149,121 +161,38 @@ class Standby:
 
     async def _close_client(self) -> None:
         self._node_channel.client = None
-        self.channel.node_wait.is_over = True
+        self._wait.is_over = True
         await in_thread("zhero-end", self.channel.close)
 
-
-class _StandbyChannel(ProducerChannel):
-    """The channel through which a node without a place reaches a member.
-
-    Args:
-        is_needed: Returns whether the node is still a client. Until then, the connection stays open.
-
-    Attributes:
-        calls_for_newer_code: The number of enqueue calls that wait for a member with this process's code.
-        node_wait: How long calls wait for a member.
-        disk_fault: The error of the disk, if that has kept this node from becoming a member.
-    """
-
-    def __init__(self, settings: Settings, is_needed: Callable[[], bool]) -> None:
-        super().__init__(settings, START_HINT)
-        self.calls_for_newer_code = 0
-        self.disk_fault = ""
-        self._is_needed = is_needed
-        self._timeout_s = max(TIMEOUT_S, settings.accept_timeout)
-        # The next member may start only after the graceful stop of the previous one.
-        wait_s = settings.drain_timeout + self._timeout_s
-        if is_gunicorn():
-            wait_s = min(wait_s, GUNICORN_CALL_WAIT_MS / 1000)
-        self.node_wait = NodeWait(self._timeout_s, wait_s)
-
-    @property
-    def enqueues(self) -> list[concurrent.futures.Future[Answer]]:
-        """The unfinished enqueue calls."""
-        return [] if self._session is None else self._session.enqueues
-
-    def set_disk_fault(self, text: str) -> None:
+    def _set_disk_fault(self, text: str) -> None:
         """Record whether the disk keeps this host's processes from becoming members. Calls then wait for none."""
-        self.disk_fault, self.node_wait.is_over = text, bool(text)
+        self._wait.disk_fault, self._wait.is_over = text, bool(text)
 
-    def _new_session(self) -> Session:
-        return new_session(self._settings, self.node_wait, self._is_needed)
-
-    def check_enqueue(self, call: Enqueue) -> None:
-        """Raise `NotReached` unless a member replies. A stopping one counts, because calls wait for its successor."""
-        if running_loop() is None:  # A member does not block an event loop for this check either.
-            self._submit(self._require_member).result()
-
-    async def _is_waiting_useless(self) -> bool:
-        """Return whether no member is running, and the disk keeps every process of this host from becoming one."""
-        return bool(self.disk_fault) and not (self._settings.join or await self._has_local_node())
-
-    async def _ask_node(self, session: Session, call: Call) -> Answer:
-        if await self._is_waiting_useless():
-            raise NotSent(f"no member is running: {self.disk_fault}")
-        return await super()._ask_node(session, call)
-
-    async def _require_member(self, session: Session) -> None:
-        if await self._is_waiting_useless():
-            raise NotSent(f"no member is running: {self.disk_fault}")
+    async def _wait_for_newer_member(self, call: Enqueue, refused: Refused, waited_s: float) -> bool:
+        """Return whether a refused call should be repeated, because a reload may bring a member with newer code."""
+        if not self._may_need_newer_member(call, refused):
+            return False
+        if waited_s >= self._wait.timeout_s or not self._settings.nodes_per_host:
+            if refused.reason is Refusal.UNKNOWN_TASK:
+                raise TaskNotFound(f"no member has the task {refused.detail!r}, {self._why_not_member}")
+            return False
+        self._calls_for_newer_code += 1
         try:
-            async with asyncio.timeout(self._timeout_s):  # A probe cannot wait as long as a call.
-                if not await (client := await session.client()).find_serving_node(0):
-                    await client.ask(GetStatus())
-        except NotReached, TimeoutError:
-            raise NotReached(f"no member replies within {self._timeout_s:g} s: start one with {START_HINT}") from None
-
-    async def _enqueue(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
-        """Enqueue jobs. During a reload, wait for a member with the code that this process already has."""
-        if await self._is_waiting_useless():
-            return self._disk_refusal()
-        loop = asyncio.get_running_loop()
-        until_s = loop.time() + (self._timeout_s if self._settings.nodes_per_host else 0.0)
-        while True:
-            answer = await self._enqueue_on_member(session, call)
-            if type(answer) is not Refused or not self._may_need_newer_member(call, answer):
-                return answer
-            if loop.time() >= until_s:
-                if answer.reason is Refusal.UNKNOWN_TASK:
-                    raise TaskNotFound(f"no member has the task {answer.detail!r}, {self._why_not_member}")
-                return answer
-            self.calls_for_newer_code += 1
-            try:
-                await asyncio.sleep(PLACE_POLL_S)
-            finally:
-                self.calls_for_newer_code -= 1
-
-    async def _enqueue_on_member(self, session: Session, call: Enqueue) -> Answer:
-        try:
-            answer = await self._send(session.enqueue_in_order, call)
-        except NotSent as error:
-            problem = self._explain(error)
-        else:
-            if type(answer) is not Refused or answer.reason is not Refusal.LEAVING:
-                return answer
-            problem = answer.detail
-        if self.disk_fault:
-            return self._disk_refusal()
-        raise self._no_member_error(problem)
-
-    def _disk_refusal(self) -> Refused:
-        return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._settings.name} is full or has failed")
-
-    def _no_member_error(self, problem: str) -> NotSent:
-        limit = f"within {self.node_wait.next_node_s:g} s"
-        when = "before this node stopped" if self.node_wait.is_over else limit
-        return NotSent(f"nothing was enqueued, because no member accepted jobs {when}: {problem}")
+            await asyncio.sleep(PLACE_POLL_S)
+        finally:
+            self._calls_for_newer_code -= 1
+        return True
 
     @property
     def _why_not_member(self) -> str:
-        if self.disk_fault:
-            return f"and this process could not join: {self.disk_fault}"
+        if self._wait.disk_fault:
+            return f"and this process could not join: {self._wait.disk_fault}"
         if self._settings.nodes_per_host == 0:
             return "and this process is only a client (nodes_per_host = 0): deploy the workers first"
         return "and this process could not join, because an earlier deploy has the spare place: finish that deploy"
 
     def _may_need_newer_member(self, call: Enqueue, refused: Refused) -> bool:
         if refused.reason is Refusal.UNKNOWN_TASK:
-            return refused.detail in self.tasks
+            return refused.detail in self.channel.tasks
         # This process has checked the arguments against its own definition.
-        return refused.reason is Refusal.PARAMS_INVALID and bool(call.definition) and call.task in self.tasks
+        return refused.reason is Refusal.PARAMS_INVALID and bool(call.definition) and call.task in self.channel.tasks

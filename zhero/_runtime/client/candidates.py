@@ -46,11 +46,11 @@ def process_of(incarnation: Incarnation) -> tuple[bytes, int]:
 
 
 async def list_candidates(
-    cluster: Cluster, client: Incarnation, excluded: Collection[Incarnation | None], timeout_s: float
+    cluster: Cluster, client: Incarnation, excluded: Collection[Incarnation], timeout_s: float
 ) -> list[Candidate]:
     """Return all addresses at which the client may find a node. Some of these nodes may have stopped."""
     # A node does not reply on a second connection of the same client, so asking it would take the whole timeout.
-    skipped = {process_of(peer) for peer in excluded if peer is not None}
+    skipped = {process_of(peer) for peer in excluded}
     found = [candidate for candidate in local_candidates(cluster, client) if candidate.process not in skipped]
     if cluster.join:
         keyring = cluster.keyring(cluster.local_discovery())

@@ -1,4 +1,4 @@
-"""How a client finds a node: it tries the addresses of `client_candidates.py` until one completes the handshake."""
+"""How a client finds a node: it tries the addresses of `candidates.py` until one completes the handshake."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from ..network.connection import HELLO, ClientConnection
 from ..settings.settings import Settings
 from .candidates import Candidate, list_candidates
 
+ZHERO_RUN = "`zhero run`"
 PORT_PROBE_DELAY_S = 0.1
 """How long the client waits for a node's handshake reply (`Welcome`) before it tests whether the port is open."""
 _HANDSHAKE_MIN_S = 0.5
@@ -39,21 +40,23 @@ class GreetedNode:
         is_leaving: Whether the node has announced that it is stopping.
     """
 
-    candidate: Candidate
     connection: ClientConnection
     welcome: Welcome
     is_leaving: bool
 
 
 class NodeFinder:
-    """Opens connections to nodes for the client `incarnation`."""
+    """Opens connections to nodes for the client `incarnation`. `start_hint` is how the user starts a node."""
 
-    def __init__(self, settings: Settings, context: zmq.Context[zmq.Socket[bytes]], incarnation: Incarnation) -> None:
+    def __init__(
+        self, settings: Settings, context: zmq.Context[zmq.Socket[bytes]], incarnation: Incarnation, start_hint: str
+    ) -> None:
         self._settings = settings
         self._context = context
         self._incarnation = incarnation
+        self._start_hint = start_hint
 
-    async def find(self, excluded: Collection[Incarnation | None], timeout_s: float) -> GreetedNode:
+    async def find(self, excluded: Collection[Incarnation], timeout_s: float) -> GreetedNode:
         """Connect to the first member that replies and is not in `excluded`, or else to a node that is still joining.
 
         Raises:
@@ -82,7 +85,8 @@ class NodeFinder:
                 if not greeted.welcome.is_joining:
                     break
             if not found:
-                raise NotReached("; ".join(dict.fromkeys(filter(None, failures))) or _no_node_message(cluster))
+                problems = "; ".join(dict.fromkeys(filter(None, failures)))
+                raise NotReached(problems or _no_node_message(cluster, self._start_hint))
             return found.pop()
         finally:
             for unused in found:
@@ -137,10 +141,10 @@ class NodeFinder:
         finally:
             if not welcomed.cancel() and not welcomed.cancelled():
                 welcomed.exception()  # Otherwise asyncio would log a rejection that came with another error.
-        return GreetedNode(candidate, connection, welcome, is_leaving)
+        return GreetedNode(connection, welcome, is_leaving)
 
 
-def _no_node_message(cluster: Cluster) -> str:
+def _no_node_message(cluster: Cluster, start_hint: str) -> str:
     meeting = cluster.local_discovery()
     others = meeting.list_clusters()
     searched = ", ".join(str(path) for path in (*meeting.paths, cluster.data_dir) if path)
@@ -148,5 +152,5 @@ def _no_node_message(cluster: Cluster) -> str:
     found = f"one of your other clusters ({names})" if others else "another cluster"
     return (
         f"no node of cluster {cluster.name} is running on this host (searched "
-        f"{searched}): start one with `zhero run`, or specify {found} or a node to join"
+        f"{searched}): start one with {start_hint}, or specify {found} or a node to join"
     )

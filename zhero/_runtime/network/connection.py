@@ -50,7 +50,6 @@ class ClientConnection:
 
     Attributes:
         peer: The node's latest incarnation. While it is None, frames from any node at the endpoint are accepted.
-        has_exited: Whether the node's process is known to have ended.
 
     Raises:
         NotReached: The endpoint is invalid.
@@ -66,7 +65,6 @@ class ClientConnection:
         key: str = "",
     ) -> None:
         self.peer: Incarnation | None = None
-        self.has_exited = False
         self.endpoint = endpoint
         self._local = local
         self._tag = tag

@@ -66,12 +66,18 @@ def real_lock() -> threading.Lock:
     return lock
 
 
+def real_rlock() -> threading.RLock:
+    """Return a reentrant `real_lock`, which a signal handler can take while its thread holds it."""
+    lock: threading.RLock = _unpatched("RLock")()
+    return lock
+
+
 class GeventFuture[T](concurrent.futures.Future[T]):
     """A future that a real thread completes. While a greenlet waits in `result`, the other greenlets run."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._condition = threading.Condition(_unpatched("RLock")())
+        self._condition = threading.Condition(real_rlock())
 
     def result(self, timeout: float | None = None) -> T:
         if not self.done():
