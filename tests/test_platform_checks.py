@@ -49,6 +49,7 @@ def questions_in(source: str) -> Iterator[tuple[int, str]]:
                 yield node.lineno, f"uses {text}"
 
 
+@pytest.mark.slow
 def test_only_the_system_layer_asks_for_the_operating_system() -> None:
     found = [
         f"{file}:{line}: {question}"

@@ -8,6 +8,7 @@ import pytest
 
 import zhero
 from tests.integration.batch_tasks import BY_SHOP, EXECUTORS, GATE, INDEX, ONCE, PACED, SECRET, Document, tenant
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -228,7 +229,7 @@ async def test_cancelled_and_duplicate_jobs_are_not_in_the_call():
         assert (duplicate.id, await kept.result(PATIENCE_S)) == (kept.id, [2, 3, 4])
 
 
-@pytest.mark.parametrize("where", [None, {"item": 1}])
+@pytest.mark.parametrize("where", variants([None, {"item": 1}], in_ci=[None]))
 async def test_pause_holds_back_the_jobs_that_are_collected(where):
     async with TestNode([count]) as node:
         paused, _ = await count.enqueue_many([1, 2])
@@ -370,7 +371,7 @@ async def test_override_of_a_limit_changes_the_size_of_calls():
 
 
 @each_executor
-@pytest.mark.parametrize("has_journal", [False, True])
+@pytest.mark.parametrize("has_journal", variants([False, True], in_ci=[True]))
 async def test_stop_runs_the_collected_jobs(executor, has_journal, tmp_path):
     task = INDEX[executor]
     settings = {"durability": "process", "data_dir": tmp_path} if has_journal else {}
@@ -401,7 +402,9 @@ async def test_stop_without_time_returns_the_running_and_the_collected_jobs():
         assert await outcomes(jobs) == [("second", 1)] * 3
 
 
-@pytest.mark.parametrize("queues", [{}, {"queues": {"default": 2, "other": 1}}], ids=["one pool", "two pools"])
+@pytest.mark.parametrize(
+    "queues", variants([{}, {"queues": {"default": 2, "other": 1}}], in_ci=[{}]), ids=["one pool", "two pools"]
+)
 async def test_calls_are_full_with_several_workers_and_primaries(queues):
     async with node_for(count, **queues) as one, node_for(count, **queues) as two, node_for(count, **queues) as three:
         nodes = (one, two, three)
@@ -476,7 +479,8 @@ async def emits():
 
 
 @pytest.mark.parametrize(
-    "operation", [durable, continues, emits, lambda: zhero.sleep(1), lambda: zhero.current().save(1)]
+    "operation",
+    variants([durable, continues, emits, lambda: zhero.sleep(1), lambda: zhero.current().save(1)], in_ci=[durable]),
 )
 async def test_operation_of_a_single_job_is_refused_in_a_call(operation):
     @zhero.batch(size=1)

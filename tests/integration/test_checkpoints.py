@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -62,7 +63,9 @@ async def save_much() -> None:
     await zhero.current().save(b"x" * 16_384)
 
 
-@pytest.mark.parametrize("task", [on_the_loop, in_a_thread, in_a_child, on_the_loop_of_a_child])
+@pytest.mark.parametrize(
+    "task", variants([on_the_loop, in_a_thread, in_a_child, on_the_loop_of_a_child], in_ci=[on_the_loop])
+)
 async def test_retry_receives_the_last_checkpoint(task: zhero.Task) -> None:
     async with zhero.Node([task], cluster="saved") as node:
         job = await node.enqueue(task, {"pages": 40})

@@ -91,7 +91,9 @@ def test_single_journal_of_the_previous_release_opens_in_two_workers(tmp_path: P
         assert not (tmp_path / "data" / "journal.sqlite").exists()
 
 
-@pytest.mark.parametrize("moved", [["payloads"], ["payloads", "intake", "journal.sqlite"]])
+@pytest.mark.parametrize(
+    "moved", variants([["payloads"], ["payloads", "intake", "journal.sqlite"]], in_ci=[["payloads"]])
+)
 async def test_interrupted_move_of_a_single_journal_is_finished(tmp_path: Path, moved: list[str]) -> None:
     folder = tmp_path / "data"
     job = await write_single_journal(folder)
@@ -102,7 +104,7 @@ async def test_interrupted_move_of_a_single_journal_is_finished(tmp_path: Path, 
         assert (await node.job(job)).params == {"data": bytes(2_000_000)}
 
 
-@pytest.mark.parametrize("copied", ["source", "source/0"])
+@pytest.mark.parametrize("copied", variants(["source", "source/0"], in_ci=["source"]))
 async def test_copied_directory_is_refused(tmp_path: Path, copied: str) -> None:
     async with node_in(tmp_path / "source"):
         pass
@@ -111,7 +113,7 @@ async def test_copied_directory_is_refused(tmp_path: Path, copied: str) -> None:
         await node_in(tmp_path / "copy").__aenter__()
 
 
-@pytest.mark.parametrize("opened", ["", "0"])
+@pytest.mark.parametrize("opened", variants(["", "0"], in_ci=["0"]))
 async def test_directory_that_all_users_can_write_to_is_refused(tmp_path: Path, opened: str) -> None:
     async with node_in(tmp_path / "data"):
         pass

@@ -10,6 +10,7 @@ from fastapi import Depends
 
 import zhero
 from tests.support.memory import reachable_bytes
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -49,7 +50,7 @@ in_thread = zhero.task(name="in_thread")(count_down)
 in_child = zhero.task(name="in_child", executor="process")(count_down)
 
 
-@pytest.mark.parametrize("task", [on_loop, in_thread, in_child], ids=lambda task: task.name)
+@pytest.mark.parametrize("task", variants([on_loop, in_thread, in_child], in_ci=[on_loop]), ids=lambda task: task.name)
 async def test_job_keeps_its_id_and_its_steps_run_again_with_new_keys(task):
     async with zhero.Node([task]):
         job = await task.options(id="loop").enqueue(Cursor(3))
@@ -135,7 +136,9 @@ def with_session_in_thread(left: int, db: Annotated[None, Depends(session)]) -> 
         raise zhero.Continue(left=left - 1)
 
 
-@pytest.mark.parametrize("function", [with_session_on_loop, with_session_in_thread])
+@pytest.mark.parametrize(
+    "function", variants([with_session_on_loop, with_session_in_thread], in_ci=[with_session_on_loop])
+)
 async def test_dependencies_commit_the_work_of_each_generation(function):
     task = zhero.task(function)
     async with zhero.Node([task]):
@@ -145,14 +148,17 @@ async def test_dependencies_commit_the_work_of_each_generation(function):
 
 @pytest.mark.parametrize(
     ("options", "arguments", "error", "text"),
-    [
-        ({}, {"valeu": 1}, zhero.ParamsInvalid, "valeu"),
-        ({}, {}, zhero.ParamsInvalid, "value"),
-        ({}, {"value": object()}, zhero.ParamsInvalid, "object"),
-        ({}, {"value": "x" * 300_000}, zhero.ParamsInvalid, "pass its key"),
-        ({"delivery": "at_most_once"}, {"value": 1}, zhero.TaskInvalid, "at-most-once"),
-        ({"scope": "all"}, {"value": 1}, zhero.TaskInvalid, "broadcast"),
-    ],
+    variants(
+        [
+            ({}, {"valeu": 1}, zhero.ParamsInvalid, "valeu"),
+            ({}, {}, zhero.ParamsInvalid, "value"),
+            ({}, {"value": object()}, zhero.ParamsInvalid, "object"),
+            ({}, {"value": "x" * 300_000}, zhero.ParamsInvalid, "pass its key"),
+            ({"delivery": "at_most_once"}, {"value": 1}, zhero.TaskInvalid, "at-most-once"),
+            ({"scope": "all"}, {"value": 1}, zhero.TaskInvalid, "broadcast"),
+        ],
+        in_ci=[({}, {"valeu": 1}, zhero.ParamsInvalid, "valeu")],
+    ),
 )
 async def test_wrong_use_raises_at_the_call(options, arguments, error, text):
     @zhero.task(**options)
@@ -230,7 +236,7 @@ async def test_signal_in_a_task_group_starts_the_job_afresh():
         assert [event.kind for event in await node.advance(0)] == ["succeeded"]
 
 
-@pytest.mark.parametrize("key", ["", "fixed"])
+@pytest.mark.parametrize("key", variants(["", "fixed"], in_ci=["fixed"]))
 async def test_plain_message_that_was_read_is_not_delivered_again(key):
     deposit, stop = zhero.Message("deposit", int), zhero.Message("stop", str)
 

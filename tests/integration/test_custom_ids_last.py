@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._core.journal import writer
 from zhero._model.schema.limits import Limits
@@ -54,7 +55,7 @@ async def check_ids_are_kept(node: zhero.Node) -> None:
         assert (await charge.on(node).options(id=custom_id).enqueue()).existed
 
 
-@pytest.mark.parametrize("compacts", [False, True])
+@pytest.mark.parametrize("compacts", variants([False, True], in_ci=[True]))
 async def test_custom_ids_survive_other_ids_and_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compacts: bool
 ) -> None:

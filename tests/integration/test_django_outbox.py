@@ -74,6 +74,7 @@ def shop(project):  # noqa: F811
     return project
 
 
+@pytest.mark.slow
 def test_jobs_follow_the_transaction_of_the_chosen_database(shop):
     program = """
 with raises(ImproperlyConfigured, "does not exist.*migrate --database other"), transaction.atomic("other"):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -86,7 +87,7 @@ async def has_two_members(node: zhero.Node) -> bool:
     return len((await node.status()).members) == 2
 
 
-@pytest.mark.parametrize("limit", ["setting", "argument", "second request"])
+@pytest.mark.parametrize("limit", variants(["setting", "argument", "second request"], in_ci=["setting"]))
 async def test_explicit_time_limit_ends_the_run(folder: Path, caplog: pytest.LogCaptureFixture, limit: str) -> None:
     data_dir = folder / "data"
     node = zhero.Node([once], data_dir=data_dir, drain_timeout=0.1 if limit == "setting" else None)

@@ -23,6 +23,7 @@ import zhero
 from tests.reference_tables import PUBLIC_MODULES
 from tests.support.docstrings import definition_of as find_definition
 from tests.support.docstrings import exports_of, source_of
+from tests.support.seeds import variants
 from zhero import ConfigError, JobFailed, ParamsInvalid, TaskInvalid
 from zhero._api.tasks.template import definition_of
 from zhero.testing import TestNode, check_replay
@@ -406,21 +407,24 @@ RESULTS = {"Plan.frequency", "Timeline.step"}
 """The attributes of objects that zhero returns."""
 
 
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize("name", variants(PLACES, in_ci=["Task.frequency"]))
 async def test_duration_accepts_a_string(node: TestNode, name: str) -> None:
     place = PLACES[name]
     assert await place.probe(node, place.text) == place.expected
 
 
-@pytest.mark.parametrize("text", ["soon", "30"])
-@pytest.mark.parametrize("name", PLACES)
+@pytest.mark.parametrize("text", variants(["soon", "30"], in_ci=["soon"]))
+@pytest.mark.parametrize("name", variants(PLACES, in_ci=["Task.frequency"]))
 async def test_invalid_string_is_refused_with_an_example(node: TestNode, name: str, text: str) -> None:
     place = PLACES[name]
     with pytest.raises(place.error, match=r'such as "\d+[sm]"'):
         await place.probe(node, text)
 
 
-@pytest.mark.parametrize("options", [{"run_in": "soon"}, {"expires": "soon"}, {"run_in": "9" * 400 + "w"}])
+@pytest.mark.parametrize(
+    "options",
+    variants([{"run_in": "soon"}, {"expires": "soon"}, {"run_in": "9" * 400 + "w"}], in_ci=[{"run_in": "soon"}]),
+)
 async def test_invalid_job_option_queues_nothing(node: TestNode, options: dict[str, Any]) -> None:
     with pytest.raises(ParamsInvalid):
         await node.enqueue(nothing, **options)

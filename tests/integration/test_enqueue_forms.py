@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 import zhero
 from tests.support.counts import job_count
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero._api.client.session import close_sessions
 from zhero._api.tasks.job_options import JOB_OPTION_NAMES
@@ -140,7 +141,7 @@ def sent(monkeypatch):
     return calls
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", variants(FORMS, in_ci=["task.enqueue"]))
 async def test_every_form_applies_every_option(form, sent, node):
     assert tuple(OPTIONS) == JOB_OPTION_NAMES
     for name, (value, is_applied) in OPTIONS.items():
@@ -155,7 +156,7 @@ async def test_every_form_applies_every_option(form, sent, node):
         await enqueue(form, node, {"lines": []}, countdown=1)
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", variants(FORMS, in_ci=["task.enqueue"]))
 async def test_every_form_checks_arguments_runs_middleware_and_converts_the_result(form, sent, node):
     with pytest.raises(zhero.ParamsInvalid, match="did you mean 'lines'"):
         await enqueue(form, node, {"line": []})
@@ -193,7 +194,7 @@ async def test_invalid_batch_enqueues_nothing(batch, message, sent, node):
     assert sent == []
 
 
-@pytest.mark.parametrize("task", [bill, "bill"], ids=["task", "name"])
+@pytest.mark.parametrize("task", variants([bill, "bill"], in_ci=[bill]), ids=["task", "name"])
 async def test_workflow_step_copies_its_arguments_when_it_is_added(task, node):
     flow, lines = zhero.Flow("billing"), [1]
     flow.add(task, lines=lines)
@@ -261,7 +262,7 @@ async def test_timeout_must_be_a_duration(node, timeout):
             await wait(timeout)
 
 
-@pytest.mark.parametrize("timeout", [math.inf, timedelta.max])
+@pytest.mark.parametrize("timeout", variants([math.inf, timedelta.max], in_ci=[math.inf]))
 async def test_blocking_wait_accepts_an_unlimited_timeout(node, timeout):
     job = await bill.options(run_in=0.2).enqueue([1])
     assert (await asyncio.to_thread(job.result_sync, timeout)).lines == [1]

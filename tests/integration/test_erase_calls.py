@@ -12,6 +12,7 @@ import pytest
 
 import zhero
 from tests.support.processes import is_gone
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._model.rules.erasures import key_of_tags
 from zhero._model.schema.erasures import EraseJobs, ErasureState
@@ -236,7 +237,9 @@ async def test_succeeded_job_keeps_its_custom_id_so_that_it_cannot_run_twice(nod
     assert (await note.options(id="charge-7", tags=ACME).enqueue("once")).existed
 
 
-@pytest.mark.parametrize("arguments", [{}, {"tags": {}}, {"job_id": "x", "tags": ACME}, {"tags": {"tenant": 7}}])
+@pytest.mark.parametrize(
+    "arguments", variants([{}, {"tags": {}}, {"job_id": "x", "tags": ACME}, {"tags": {"tenant": 7}}], in_ci=[{}])
+)
 async def test_unclear_filter_is_refused(node, arguments):
     job = await note.options(run_in="1h", tags=ACME).enqueue("kept")
     with pytest.raises(zhero.ParamsInvalid):

@@ -32,6 +32,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 
 import zhero
 import zhero.fastapi
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_sync
 from zhero._api.tasks.template import definition_of
 from zhero.fastapi import BackgroundTasks, lifespan
@@ -164,7 +165,9 @@ async def async_setup_fails(db: Database) -> None:
 
 
 @TASK_KINDS
-@pytest.mark.parametrize("dependency", [commit_fails, async_commit_fails, setup_fails, async_setup_fails])
+@pytest.mark.parametrize(
+    "dependency", variants([commit_fails, async_commit_fails, setup_fails, async_setup_fails], in_ci=[commit_fails])
+)
 async def test_error_in_a_dependency_fails_the_job(is_async: bool, dependency: Any) -> None:
     with pytest.raises(zhero.JobFailed, match=r"(commit|setup) failed"):
         await result_of(define(is_async, dependency, lambda _: 1))
@@ -182,7 +185,7 @@ async def async_swallows(db: Database) -> AsyncIterator[None]:
 
 
 @TASK_KINDS
-@pytest.mark.parametrize("dependency", [swallows, async_swallows])
+@pytest.mark.parametrize("dependency", variants([swallows, async_swallows], in_ci=[swallows]))
 async def test_cleanup_cannot_swallow_the_error_of_the_job(is_async: bool, dependency: Any) -> None:
     with pytest.raises(zhero.JobFailed, match="no such order"):
         await result_of(define(is_async, dependency, fail))
@@ -729,8 +732,10 @@ async def async_sleeper(commits: bool, session: Session = Depends(get_session)) 
     await zhero.sleep(timedelta(hours=1))
 
 
-@pytest.mark.parametrize("task", [plain_sleeper, async_sleeper], ids=["plain task", "async task"])
-@pytest.mark.parametrize(("commits", "run_count"), [(True, 2), (False, 1)])
+@pytest.mark.parametrize(
+    "task", variants([plain_sleeper, async_sleeper], in_ci=[plain_sleeper]), ids=["plain task", "async task"]
+)
+@pytest.mark.parametrize(("commits", "run_count"), variants([(True, 2), (False, 1)], in_ci=[(True, 2)]))
 async def test_job_is_suspended_unless_that_would_roll_back_its_session(
     task: Any, commits: bool, run_count: int
 ) -> None:
@@ -798,7 +803,10 @@ def shop_task(engine: Engine, kind: str, write: str, *, commits: bool) -> Any:
 
 @pytest.mark.parametrize(
     ("kind", "write"),
-    [*[("session", write) for write in WRITES], ("connection", "statement"), ("wrapped", "statement")],
+    variants(
+        [*[("session", write) for write in WRITES], ("connection", "statement"), ("wrapped", "statement")],
+        in_ci=[("session", "statement")],
+    ),
 )
 async def test_step_is_saved_only_after_its_writes_are_committed(engine: Engine, kind: str, write: str) -> None:
     with pytest.raises(zhero.JobFailed, match=r"insert is not saved.*commit before the step returns"):
@@ -854,7 +862,7 @@ async def async_sessions(engine: Engine) -> AsyncIterator[Any]:
     await async_engine.dispose()
 
 
-@pytest.mark.parametrize("uses_outbox", [False, True], ids=["after commit", "outbox"])
+@pytest.mark.parametrize("uses_outbox", variants([False, True], in_ci=[True]), ids=["after commit", "outbox"])
 async def test_step_is_saved_only_after_its_jobs_are_committed(
     engine: Engine, async_sessions: Any, uses_outbox: bool
 ) -> None:
@@ -883,7 +891,7 @@ async def test_step_is_saved_only_after_its_jobs_are_committed(
     outbox.close()
 
 
-@pytest.mark.parametrize("write", ["statement", "pending", "flushed"])
+@pytest.mark.parametrize("write", variants(["statement", "pending", "flushed"], in_ci=["statement"]))
 async def test_failed_try_of_a_step_is_rolled_back(engine: Engine, write: str) -> None:
     @zhero.step(key=(), retries=3, backoff=0.001)
     def insert(session: Session) -> None:
@@ -899,7 +907,7 @@ async def test_failed_try_of_a_step_is_rolled_back(engine: Engine, write: str) -
     assert numbers_in(engine) == [3]
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True], ids=["error", "timeout"])
+@pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]), ids=["error", "timeout"])
 async def test_writes_of_a_step_whose_error_is_caught_are_not_committed(
     engine: Engine, async_sessions: Any, is_cancelled: bool
 ) -> None:
@@ -927,7 +935,9 @@ async def test_writes_of_a_step_whose_error_is_caught_are_not_committed(
     assert numbers_in(engine) == [2]
 
 
-@pytest.mark.parametrize("other", ["writes from before the step", "another step is running"])
+@pytest.mark.parametrize(
+    "other", variants(["writes from before the step", "another step is running"], in_ci=["writes from before the step"])
+)
 async def test_job_fails_if_the_rollback_of_a_step_would_undo_other_work(engine: Engine, other: str) -> None:
     has_begun, has_written = asyncio.Event(), asyncio.Event()
 
@@ -959,8 +969,8 @@ async def test_job_fails_if_the_rollback_of_a_step_would_undo_other_work(engine:
     assert numbers_in(engine) == []
 
 
-@pytest.mark.parametrize("kind", ["scoped", "lazy"])
-@pytest.mark.parametrize("commits", [False, True], ids=["no commit", "failed try"])
+@pytest.mark.parametrize("kind", variants(["scoped", "lazy"], in_ci=["scoped"]))
+@pytest.mark.parametrize("commits", variants([False, True], in_ci=[True]), ids=["no commit", "failed try"])
 async def test_session_is_watched_however_it_was_obtained(engine: Engine, kind: str, commits: bool) -> None:
     def get_db() -> Iterator[Any]:
         sessions = scoped_session(sessionmaker(engine)) if kind == "scoped" else functools.cache(sessionmaker(engine))
@@ -1120,7 +1130,7 @@ async def test_rollback_never_drops_a_setting_or_a_lock(postgres_engine: Engine,
     assert numbers_in(postgres_engine) == []
 
 
-@pytest.mark.parametrize("is_plain", [False, True], ids=["function call", "plain read"])
+@pytest.mark.parametrize("is_plain", variants([False, True], in_ci=[True]), ids=["function call", "plain read"])
 async def test_only_plain_reads_from_before_a_step_are_rolled_back(any_engine: Engine, is_plain: bool) -> None:
     insert = flaky_insert(WRITES["statement"])
 
@@ -1134,7 +1144,11 @@ async def test_only_plain_reads_from_before_a_step_are_rolled_back(any_engine: E
 
 
 @pytest.mark.parametrize(
-    "query", ["with x as (select 'update' as a) select * from x", "values (1)", "explain select 1"]
+    "query",
+    variants(
+        ["with x as (select 'update' as a) select * from x", "values (1)", "explain select 1"],
+        in_ci=["with x as (select 'update' as a) select * from x"],
+    ),
 )
 async def test_step_that_only_reads_needs_no_commit(any_engine: Engine, query: str) -> None:
     await result_of(step_task(sessions_of(any_engine), lambda db: db.execute(text(query)).all()))

@@ -10,6 +10,7 @@ from uuid import UUID
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.anyio
@@ -48,13 +49,20 @@ async def node():
 
 @pytest.mark.parametrize(
     ("name", "value", "given"),
-    [
-        *[("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7)],
-        *[("note", 7, "7"), ("note", 1, 1.0), ("note", 1.0, 1), ("note", (1.0, 2), [1, 2])],
-        *[("note", Decimal("1.50"), Decimal("1.5")), ("note", Decimal("0.10"), 0.1), ("note", Decimal(100), "1E+2")],
-        *[("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
-        ("note", NOON.astimezone(timezone(timedelta(hours=2))), NOON),
-    ],
+    variants(
+        [
+            *[("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7)],
+            *[("note", 7, "7"), ("note", 1, 1.0), ("note", 1.0, 1), ("note", (1.0, 2), [1, 2])],
+            *[
+                ("note", Decimal("1.50"), Decimal("1.5")),
+                ("note", Decimal("0.10"), 0.1),
+                ("note", Decimal(100), "1E+2"),
+            ],
+            *[("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
+            ("note", NOON.astimezone(timezone(timedelta(hours=2))), NOON),
+        ],
+        in_ci=[("customer", 7, "07")],
+    ),
 )
 async def test_value_of_another_type_matches(name, value, given, node):
     await node.pause("send", {name: given})
@@ -103,7 +111,9 @@ async def test_member_converts_the_filter_of_a_caller_without_the_task(node, cap
     assert "nothing matches" not in caplog.text
 
 
-@pytest.mark.parametrize("where", [{"side": "a"}, {"color": "R"}, {"ids": None, "sizes": [1]}])
+@pytest.mark.parametrize(
+    "where", variants([{"side": "a"}, {"color": "R"}, {"ids": None, "sizes": [1]}], in_ci=[{"side": "a"}])
+)
 async def test_default_value_matches_a_job_that_omits_the_argument(where, node):
     async with zhero.Client() as client:
         expected = []
@@ -126,16 +136,19 @@ async def test_strings_match_only_as_written(node):
 
 @pytest.mark.parametrize(
     ("task", "where", "message"),
-    [
-        ("send", {"customer": "ann"}, "parsed as int"),
-        ("send", {"costumer": 7}, "'customer'"),
-        ("send", {"customer": [7, 8]}, "single value"),
-        ("send", {"order": 7}, "type UUID"),
-        ("paint", {"sizes": 1}, "type list"),
-        ("paint", {"sizes": ["big"]}, "type int"),
-        ("paint", {"side": "A"}, "one of 'a', 'b'"),
-        ("paint", {"wait": "long"}, "type timedelta"),
-    ],
+    variants(
+        [
+            ("send", {"customer": "ann"}, "parsed as int"),
+            ("send", {"costumer": 7}, "'customer'"),
+            ("send", {"customer": [7, 8]}, "single value"),
+            ("send", {"order": 7}, "type UUID"),
+            ("paint", {"sizes": 1}, "type list"),
+            ("paint", {"sizes": ["big"]}, "type int"),
+            ("paint", {"side": "A"}, "one of 'a', 'b'"),
+            ("paint", {"wait": "long"}, "type timedelta"),
+        ],
+        in_ci=[("send", {"customer": "ann"}, "parsed as int")],
+    ),
 )
 async def test_argument_that_cannot_match_is_reported(task, where, message, node, caplog):
     async with zhero.Client() as client:

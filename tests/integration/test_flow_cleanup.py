@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -123,7 +124,7 @@ async def test_failure_step_runs_once_even_if_the_workflow_is_retried() -> None:
         assert RUNS == ["a", "alert", "a"]
 
 
-@pytest.mark.parametrize("retries_step", [False, True])
+@pytest.mark.parametrize("retries_step", variants([False, True], in_ci=[True]))
 async def test_ordinary_step_gets_the_result_of_a_cleanup_step_only_after_the_retry(retries_step: bool) -> None:
     FAILING.add("a")
     async with TestNode(TASKS) as node:
@@ -270,7 +271,7 @@ async def echo(value: Any) -> Any:
     return value
 
 
-@pytest.mark.parametrize("is_partial", [False, True])
+@pytest.mark.parametrize("is_partial", variants([False, True], in_ci=[True]))
 async def test_cleanup_step_that_runs_again_receives_the_list_of_a_mapped_step(is_partial: bool) -> None:
     FAILING.add("b")
     async with TestNode([*TASKS, echo]) as node:
@@ -292,7 +293,7 @@ async def compensate(failures: list[zhero.StepFailure]) -> None:
         raise ValueError("no refund")
 
 
-@pytest.mark.parametrize(("run_on", "last_runs"), [("failed", []), ("ended", [[]])])
+@pytest.mark.parametrize(("run_on", "last_runs"), variants([("failed", []), ("ended", [[]])], in_ci=[("failed", [])]))
 async def test_failed_cleanup_step_waits_for_the_outcome_of_a_workflow_retry(run_on: Any, last_runs: list[Any]) -> None:
     FAILING.update(["a", "b", "refund"])
     async with TestNode([*TASKS, compensate]) as node:

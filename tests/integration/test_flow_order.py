@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -30,8 +31,8 @@ async def single(number: int) -> None:
     RUNS.append(number)
 
 
-@pytest.mark.parametrize("is_mapped", [False, True])
-@pytest.mark.parametrize("task", [ordered, single], ids=["in_order", "max_running"])
+@pytest.mark.parametrize("is_mapped", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("task", variants([ordered, single], in_ci=[ordered]), ids=["in_order", "max_running"])
 async def test_limited_steps_run_in_the_order_of_the_workflow(task: Any, is_mapped: bool) -> None:
     RUNS.clear()
     async with TestNode([numbers, ordered, single]):

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -65,8 +66,11 @@ async def result_of(flow: zhero.Flow) -> Any:
 # --- results ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("kind", "reason"), [("large", "ResultTooLarge"), ("unsendable", "cannot be sent")])
-@pytest.mark.parametrize("shape", ["chain", "map", "last"])
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    variants([("large", "ResultTooLarge"), ("unsendable", "cannot be sent")], in_ci=[("large", "ResultTooLarge")]),
+)
+@pytest.mark.parametrize("shape", variants(["chain", "map", "last"], in_ci=["chain"]))
 async def test_unusable_result_fails_its_step(kind: str, reason: str, shape: str) -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow(shape)
@@ -79,7 +83,9 @@ async def test_unusable_result_fails_its_step(kind: str, reason: str, shape: str
         assert (failed.attempt, failed.params, STORED) == (1, {"kind": kind}, [])
 
 
-@pytest.mark.parametrize(("kind", "count"), [("large", 2), ("unsendable", 2), ("medium", 1_000)])
+@pytest.mark.parametrize(
+    ("kind", "count"), variants([("large", 2), ("unsendable", 2), ("medium", 1_000)], in_ci=[("large", 2)])
+)
 async def test_unused_results_do_not_fail_the_workflow(kind: str, count: int) -> None:
     async with TestNode(TASKS):
         flow = zhero.Flow("unused")

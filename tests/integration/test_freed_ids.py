@@ -48,7 +48,7 @@ async def free_the_id(node: zhero.Node, how: str) -> None:
         assert await node.discard("visit")
 
 
-@pytest.mark.parametrize("how", ["cancel", "Discard", "Skip"])
+@pytest.mark.parametrize("how", variants(["cancel", "Discard", "Skip"], in_ci=["cancel"]))
 async def test_id_and_handles_refer_to_the_next_job(how: str) -> None:
     async with zhero.Node([remind]) as node:
         for _ in range(3):
@@ -61,7 +61,7 @@ async def test_id_and_handles_refer_to_the_next_job(how: str) -> None:
         assert [(view.id, view.stage) for view in views] == [("visit", "succeeded")] * 3
 
 
-@pytest.mark.parametrize("how", ["cancel", "Discard"])
+@pytest.mark.parametrize("how", variants(["cancel", "Discard"], in_ci=["cancel"]))
 async def test_lookups_find_the_next_job_while_it_waits_and_after_it_has_failed(how: str) -> None:
     async with zhero.Node([remind]) as node:
         await free_the_id(node, how)
@@ -92,7 +92,7 @@ async def test_lookups_find_the_next_job_in_the_history() -> None:
         assert [view.params for view in views] == [{"text": "today"}] * 3
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("is_stored", variants([False, True], in_ci=[True]))
 async def test_cancelled_job_that_still_runs_refuses_its_id(is_stored: bool) -> None:
     has_started, may_end = threading.Event(), threading.Event()
 
@@ -131,7 +131,7 @@ async def test_concurrent_calls_create_one_job() -> None:
         assert [job.params for job in (await node.all_jobs()).values()] == [{"text": "Monday"}]
 
 
-@pytest.mark.parametrize("how", ["cancel", "Discard"])
+@pytest.mark.parametrize("how", variants(["cancel", "Discard"], in_ci=["cancel"]))
 async def test_id_stays_free_after_the_result_has_expired(how: str) -> None:
     @zhero.task(result_ttl=0)
     async def ping() -> None:
@@ -207,7 +207,7 @@ async def test_repeated_stored_call_does_not_revive_its_cancelled_job() -> None:
         assert not await relay(time.time_ns() // 1_000_000)
 
 
-@pytest.mark.parametrize("is_stale_copy_cancelled", [False, True])
+@pytest.mark.parametrize("is_stale_copy_cancelled", variants([False, True], in_ci=[True]))
 async def test_old_journal_neither_revives_the_cancelled_job_nor_cancels_the_next(
     is_stale_copy_cancelled: bool, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +38,7 @@ def watch(job_id: str) -> str:
     return [*export.get_job_sync(job_id).follow_sync()][-1].state
 
 
-@pytest.mark.parametrize("custom_id", [None, "report-7", "a" * 32, "long" * 300])
+@pytest.mark.parametrize("custom_id", variants([None, "report-7", "a" * 32, "long" * 300], in_ci=["report-7"]))
 async def test_handle_has_the_result_type_before_and_after_the_job_ends(custom_id: str | None) -> None:
     async with zhero.Node(tasks=[export]), zhero.Client() as client:
         enqueued = await export.options(id=custom_id, run_in=3600).enqueue(3)

@@ -8,6 +8,7 @@ import pytest
 
 import zhero
 from tests.support.counts import job_count
+from tests.support.seeds import variants
 
 pytestmark = pytest.mark.anyio
 
@@ -18,7 +19,7 @@ async def until_draining(node):
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("journal", ["none", "configured"])
+@pytest.mark.parametrize("journal", variants(["none", "configured"], in_ci=["none"]))
 async def test_running_job_can_enqueue_and_await_other_jobs_during_shutdown(journal, tmp_path):
     started, results = asyncio.Event(), []
 
@@ -42,7 +43,7 @@ async def test_running_job_can_enqueue_and_await_other_jobs_during_shutdown(jour
     assert results == [2, 8]
 
 
-@pytest.mark.parametrize("on_cancel", ["propagates", "raises"])
+@pytest.mark.parametrize("on_cancel", variants(["propagates", "raises"], in_ci=["propagates"]))
 async def test_job_resumes_from_its_checkpoint_after_each_node_restart(on_cancel, tmp_path):
     saved = asyncio.Event()
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 
 NEEDED = """
 asyncio zmq zmq.utils.z85 msgpack psutil
@@ -46,7 +47,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("has_journal", [False, True])
+@pytest.mark.parametrize("has_journal", variants([False, True], in_ci=[True]))
 def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path) -> None:
     arguments = f"auto {NEEDED} {NEEDED_BY_JOURNAL}" if has_journal else f"none {NEEDED}"
     command = [sys.executable, "-c", PROGRAM, *arguments.split()]

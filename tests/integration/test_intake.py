@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero._runtime.storage.journal.intake_writer import IntakeWriter
 
@@ -60,7 +61,11 @@ def without_loop(function):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"run_in": 0.01}, {"priority": 5}, {"queue": "mail"}, {"expires": 600}, {"headers": {"a": "b"}}]
+    "options",
+    variants(
+        [{}, {"run_in": 0.01}, {"priority": 5}, {"queue": "mail"}, {"expires": 600}, {"headers": {"a": "b"}}],
+        in_ci=[{}],
+    ),
 )
 async def test_job_is_accepted_while_the_loop_is_blocked(node, options):
     def view():

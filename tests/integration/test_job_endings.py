@@ -17,6 +17,7 @@ from tests.integration.rule_tasks import (
     collect_thread,
     report,
 )
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -74,7 +75,7 @@ async def check(node, job_id, flow, ending):
     assert [job.status for job in await node.history() if job.id == job_id] == [ending.status]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", variants(FORMS, in_ci=["async"]))
 async def test_every_ending_has_its_effects(form):
     task = END[form].options(expires=600)
     async with TestNode([task]) as node:
@@ -98,7 +99,7 @@ async def test_every_ending_has_its_effects(form):
                         await node.retry(flow.id)
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("executor", variants(EXECUTORS, in_ci=["async"]))
 async def test_lost_job_is_a_failed_job_that_is_retried_only_on_request(executor, tmp_path):
     task, files = END_ONCE[executor], [tmp_path / "job", tmp_path / "step"]
 
@@ -159,7 +160,7 @@ async def test_map_over_a_skipped_step_has_no_elements():
         assert not await node.failed_jobs()
 
 
-@pytest.mark.parametrize("collect", [collect_thread, collect_process])
+@pytest.mark.parametrize("collect", variants([collect_thread, collect_process], in_ci=[collect_thread]))
 async def test_annotated_step_accepts_the_results_of_skipped_steps(collect):
     async with zhero.Node([names, send, collect], durability="memory"):
         flow = zhero.Flow("newsletter")

@@ -11,6 +11,7 @@ import pytest
 
 import zhero
 from tests.integration.rule_tasks import ALERT, ALERT_BATCH, EDIT, EXECUTORS, FORMS, WORK, arguments, edit, tenant
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero._api.client.session import close_sessions
 from zhero._api.commits.inbox_writer import InboxWriter
@@ -94,7 +95,7 @@ ENTRANCES = (
 )
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", variants(FORMS, in_ci=["async"]))
 async def test_every_entrance_keeps_the_context(form):
     task = WORK[form].options(headers={"region": "eu"})
     async with node_for(task) as node:
@@ -106,7 +107,7 @@ async def test_every_entrance_keeps_the_context(form):
         assert await (await task.enqueue(**arguments(task))).result(PATIENCE_S) == ["public", "eu"]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", variants(FORMS, in_ci=["async"]))
 async def test_no_entrance_adds_a_duplicate(form, tmp_path, caplog):
     task, export = WORK[form], tmp_path / "export"
     action = "discard once" if "batch" in form else ""  # Only whole items are compared.
@@ -141,7 +142,7 @@ async def test_no_entrance_adds_a_duplicate(form, tmp_path, caplog):
         assert await node.retry(failed.id)
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("executor", variants(EXECUTORS, in_ci=["async"]))
 async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(relay, "BATCH_COUNT", 1)
     task, export = EDIT[executor], tmp_path / "export"
@@ -172,8 +173,8 @@ def write_to_inbox(task, *actions):
     return jobs
 
 
-@pytest.mark.parametrize("executor", EXECUTORS)
-@pytest.mark.parametrize("tasks", [EDIT, WORK], ids=["replace", "keep"])
+@pytest.mark.parametrize("executor", variants(EXECUTORS, in_ci=["async"]))
+@pytest.mark.parametrize("tasks", variants([EDIT, WORK], in_ci=[EDIT]), ids=["replace", "keep"])
 async def test_overdue_job_in_the_journal_merges_with_the_inbox_before_it_starts(executor, tasks, tmp_path):
     task = tasks[executor]
     async with node_for(task, data_dir=tmp_path, workers=0):

@@ -14,6 +14,7 @@ import pytest
 
 import zhero
 from tests.integration import failing_tasks
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._system.errors import JobFailed
 
@@ -49,7 +50,7 @@ async def block(then: str) -> None:
         raise ValueError
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize("is_remote", variants([False, True], in_ci=[True]))
 async def test_logged_duration_includes_the_time_for_which_a_coroutine_blocked(
     is_remote: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -116,7 +116,7 @@ async def test_no_job_is_unknown_while_the_owner_is_killed():
             await node.job("order-18")
 
 
-@pytest.mark.parametrize("key", [None, "order-17", "f" * 32])
+@pytest.mark.parametrize("key", variants([None, "order-17", "f" * 32], in_ci=["order-17"]))
 async def test_job_without_a_history_entry_is_found_by_its_result(key):
     async with zhero.Node([pause], history=False) as node:
         job = await node.enqueue(pause, id=key)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._api.hub import Hub
 
 pytestmark = pytest.mark.anyio
@@ -56,7 +57,11 @@ async def concurrently(hub: Hub, *enqueues: Awaitable[Any]) -> list[Any]:
         return [*await asyncio.gather(echo.on(hub).enqueue(0), *enqueues, return_exceptions=True)][1:]
 
 
-@pytest.mark.parametrize("task", [once, echo.options(unique=zhero.Unique(per=60))], ids=["of the task", "of the call"])
+@pytest.mark.parametrize(
+    "task",
+    variants([once, echo.options(unique=zhero.Unique(per=60))], in_ci=[once]),
+    ids=["of the task", "of the call"],
+)
 async def test_concurrent_duplicates_become_one_job(hub: Hub, task: Any) -> None:
     jobs = await concurrently(hub, *(task.on(hub).enqueue(value) for value in (1, 2, 1)))
     assert [job.existed for job in jobs] == [False, False, True]
@@ -100,7 +105,7 @@ async def test_node_emits_an_event_for_each_deduplicated_job() -> None:
     assert [getattr(event, "kind", "") async for event in events].count("merged") == 3
 
 
-@pytest.mark.parametrize("yields", [0, 1, 2])
+@pytest.mark.parametrize("yields", variants([0, 1, 2], in_ci=[1]))
 async def test_calls_of_one_caller_keep_their_order(hub: Hub, yields: int) -> None:
     task = echo.on(hub).options(run_in=60, unique=zhero.Unique(then="raise"))
     for value, send in enumerate([task.enqueue, lambda value: task.enqueue_many([{"value": value}])]):

@@ -9,6 +9,7 @@ import time
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._dashboard.metrics import render_metrics
 from zhero.testing import TestNode
 
@@ -28,9 +29,9 @@ async def waits(node, task):
     return [await total(node, f"zhero_job_wait_seconds_{part}", task) for part in ("count", "sum")]
 
 
-@pytest.mark.parametrize("fails", [False, True], ids=["succeeds", "fails"])
-@pytest.mark.parametrize("kind", ["coroutine", "thread"])
-@pytest.mark.parametrize("remote", [False, True], ids=["local", "remote"])
+@pytest.mark.parametrize("fails", variants([False, True], in_ci=[True]), ids=["succeeds", "fails"])
+@pytest.mark.parametrize("kind", variants(["coroutine", "thread"], in_ci=["coroutine"]))
+@pytest.mark.parametrize("remote", variants([False, True], in_ci=[True]), ids=["local", "remote"])
 async def test_wait_time_metric_excludes_the_run_time(remote, kind, fails):
     released = threading.Event()
 
@@ -65,7 +66,7 @@ async def instant(failures: int = 0) -> None:
         raise ValueError("failed")
 
 
-@pytest.mark.parametrize(("failures", "runs"), [(0, 1), (1, 2), (2, 2)])
+@pytest.mark.parametrize(("failures", "runs"), variants([(0, 1), (1, 2), (2, 2)], in_ci=[(0, 1)]))
 async def test_wait_time_is_recorded_for_each_attempt_and_excludes_requested_delays(failures, runs):
     async with TestNode([instant]) as node:
         await instant.options(run_in=HOUR_S).enqueue(failures)

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -59,7 +60,7 @@ def _runs(log: Path) -> list[Any]:
     return [json.loads(line) for line in log.read_text(encoding="utf-8").splitlines()]
 
 
-@pytest.mark.parametrize("task", [on_loop, in_thread, in_child], ids=lambda task: task.name)
+@pytest.mark.parametrize("task", variants([on_loop, in_thread, in_child], in_ci=[on_loop]), ids=lambda task: task.name)
 def test_middleware_reads_arguments_result_and_last_attempt(task: Any, tmp_path: Path) -> None:
     log = tmp_path / "log"
 
@@ -92,7 +93,7 @@ def test_snooze_does_not_use_up_an_attempt() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("executor", ["async", "thread"])
+@pytest.mark.parametrize("executor", variants(["async", "thread"], in_ci=["async"]))
 async def test_job_inherits_only_variables_that_are_not_carried(executor: Any) -> None:
     variables = [ContextVar[str](name) for name in ("of_node", "of_task", "other")]
     for variable in variables:

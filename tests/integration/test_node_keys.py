@@ -74,6 +74,7 @@ async def member(target: zhero.Node, name: str) -> MemberInfo:
     return next(status.member for status in answer.members if status.member.name == name)
 
 
+@pytest.mark.slow
 def test_allowed_nodes_and_clients_work_together(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async def work() -> None:
         async with node(keys, "one", workers=0) as one, node(keys, "two") as two:

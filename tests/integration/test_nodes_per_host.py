@@ -15,6 +15,7 @@ from fastapi.testclient import TestClient
 
 import zhero
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.client import session
 from zhero._api.node import standby
@@ -256,7 +257,9 @@ async def test_new_task_is_refused_with_the_reason_why_its_node_is_no_member():
             await added_by_deploy.on(web).enqueue()
 
 
-@pytest.mark.parametrize(("count", "size"), [(3, 1_000_000), (3_000, 1_000), (40_000, 1)])
+@pytest.mark.parametrize(
+    ("count", "size"), variants([(3, 1_000_000), (3_000, 1_000), (40_000, 1)], in_ci=[(3, 1_000_000)])
+)
 async def test_client_node_enqueues_a_batch_that_exceeds_a_frame(count, size):
     @zhero.task
     async def store(text: str) -> None: ...
@@ -345,6 +348,7 @@ async def test_clients_of_one_seed_spread_over_all_members(tmp_path, monkeypatch
         await until(are_spread)
 
 
+@pytest.mark.release
 async def test_forked_child_does_not_keep_the_place_of_its_killed_parent():
     program = (
         "import os, sys, zhero; zhero.Node(nodes_per_host=1).start()\n"

@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import zhero
 from tests.support.databases import running_database
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_sync
 from zhero._api.client.session import close_sessions
 from zhero._api.queries import outboxes
@@ -153,7 +154,9 @@ def leave_row(engine, order):
             writer.enqueue(session, ship, order)
 
 
-@pytest.mark.parametrize("created", ["before the node", "before the start", "after the start"])
+@pytest.mark.parametrize(
+    "created", variants(["before the node", "before the start", "after the start"], in_ci=["before the node"])
+)
 def test_node_relays_an_outbox_that_it_does_not_list(engine, created):
     leave_row(engine, 1)
     with contextlib.ExitStack() as stack:

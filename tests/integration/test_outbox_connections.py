@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 import zhero
 from tests.support.databases import running_database
 from tests.support.pgbouncer import CONNECT_ARGS, running_pgbouncer
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 from zhero._api.client.session import close_sessions
@@ -313,7 +314,7 @@ async def test_job_is_refused_if_the_writer_cannot_compare_its_server_with_that_
     assert execute(database, "SELECT COUNT(*) FROM zhero_outbox") == [0]
 
 
-@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("node", variants(NODES, in_ci=["on the application's loop"]))
 async def test_source_of_connections_may_belong_to_the_loop_of_the_application(node, sqlite_url):
     loop = asyncio.get_running_loop()
 

@@ -10,6 +10,7 @@ import pytest
 from fastapi import Depends
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -22,7 +23,7 @@ async def raise_in_step(signal: str) -> None:
     raise getattr(zhero, signal)(run_in=0)
 
 
-@pytest.mark.parametrize("signal", ["Retry", "Snooze"])
+@pytest.mark.parametrize("signal", variants(["Retry", "Snooze"], in_ci=["Retry"]))
 async def test_signal_passes_through_except_exception(signal: str) -> None:
     @zhero.task(retries=1)
     async def work() -> int:

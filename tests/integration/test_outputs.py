@@ -22,6 +22,7 @@ from sentry_sdk.transport import Transport
 
 import zhero
 import zhero.web
+from tests.support.seeds import variants
 from zhero._cli.main import main
 from zhero.opentelemetry import Tracing
 from zhero.sentry import Sentry
@@ -210,7 +211,7 @@ async def test_error_text_cannot_forge_log_lines(caplog: pytest.LogCaptureFixtur
         assert all(line.isprintable() and line.startswith("  ") for line in traceback)
 
 
-@pytest.mark.parametrize("text", ["123", "null", "é\x9b\x7f\u202e\u2066"])
+@pytest.mark.parametrize("text", variants(["123", "null", "é\x9b\x7f\u202e\u2066"], in_ci=["123"]))
 async def test_enqueue_command_escapes_unprintable_characters_in_the_job_result(
     text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -247,7 +248,7 @@ def abandons_in_child() -> int:
     return asyncio.run(abandon_save())
 
 
-@pytest.mark.parametrize("task", [abandons_on_loop, abandons_in_child])
+@pytest.mark.parametrize("task", variants([abandons_on_loop, abandons_in_child], in_ci=[abandons_on_loop]))
 async def test_cancelling_the_save_of_a_checkpoint_logs_no_error(task: Any, caplog: pytest.LogCaptureFixture) -> None:
     async with zhero.Node(tasks=[task]), zhero.Node(tasks=[task]) as node:
         assert await (await node.enqueue(task)).result(PATIENCE_S) == 2

@@ -10,6 +10,7 @@ import pytest
 
 import zhero
 from tests.support.power_failure import SyncedDisk
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._runtime.storage.journal import intake_writer, journal
 
@@ -117,13 +118,13 @@ ENQUEUES = {
 }
 
 
-@pytest.mark.parametrize("way", ENQUEUES)
+@pytest.mark.parametrize("way", variants(ENQUEUES, in_ci=["thread"]))
 async def test_accepted_job_survives(host, way):
     async with host.after_power_failure(ENQUEUES[way]) as (node, job):
         assert await delayed_jobs(node) == {job.id}
 
 
-@pytest.mark.parametrize("way", ["thread", "custom id"])
+@pytest.mark.parametrize("way", variants(["thread", "custom id"], in_ci=["thread"]))
 async def test_job_is_lost_without_syncs(host, way):
     async with host.after_power_failure(ENQUEUES[way], durability="process") as (node, _):
         assert not await delayed_jobs(node)

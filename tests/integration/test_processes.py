@@ -18,6 +18,7 @@ from typing import Any, Self
 import pytest
 
 from tests.support.processes import is_gone
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_sync
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.ids import JobId, format_job_id
@@ -254,7 +255,7 @@ def test_job_does_not_begin_if_its_node_begins_to_stop_while_the_child_starts(mo
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("deleted", ["task", "interpreter"])
+@pytest.mark.parametrize("deleted", variants(["task", "interpreter"], in_ci=["task"]))
 def test_job_is_postponed_if_its_task_file_or_the_interpreter_was_deleted(
     module: Path, deleted: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -451,7 +452,7 @@ def test_stopping_a_job_kills_the_job_process_and_all_subprocesses(module: Path,
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("then", ["cancel", "close"])
+@pytest.mark.parametrize("then", variants(["cancel", "close"], in_ci=["cancel"]))
 def test_job_that_is_stopped_during_startup_leaves_no_child_process(
     module: Path, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 30.0
@@ -81,7 +82,7 @@ async def wait_for_progress(job: zhero.Job[Any], predicate: Callable[[zhero.Prog
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.parametrize("task", [on_the_loop, in_a_thread, in_a_child])
+@pytest.mark.parametrize("task", variants([on_the_loop, in_a_thread, in_a_child], in_ci=[on_the_loop]))
 async def test_progress_is_visible_while_the_job_runs(task: zhero.Task) -> None:
     async with zhero.Node([on_the_loop, in_a_thread, in_a_child], cluster="progress") as node:
         job = await node.enqueue(task, {"pages": 200})

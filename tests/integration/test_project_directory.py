@@ -16,6 +16,7 @@ import pytest
 import zhero
 from tests.support.machines import boot
 from tests.support.released import PREVIOUS, released_zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until, until_history_exists
 from tests.support.web_server import environment
 from zhero._api.commits.inbox_writer import InboxWriter
@@ -94,7 +95,7 @@ def forget_owner(project: Path) -> None:
     next(project.glob(".zhero/*/project")).unlink()
 
 
-@pytest.mark.parametrize("settings", ["", 'data_dir = "data"'])
+@pytest.mark.parametrize("settings", variants(["", 'data_dir = "data"'], in_ci=['data_dir = "data"']))
 async def test_moved_and_renamed_project_keeps_its_jobs(shop: Path, settings: str) -> None:
     (shop / "zhero.toml").write_text(settings)
     await leave_job()
@@ -134,7 +135,7 @@ async def test_project_with_a_linked_data_directory_keeps_its_jobs_from_a_copy(s
     assert await jobs_after_start() == 1
 
 
-@pytest.mark.parametrize("is_linked", [False, True])
+@pytest.mark.parametrize("is_linked", variants([False, True], in_ci=[True]))
 async def test_project_that_is_moved_after_a_mac_has_rebooted_keeps_its_jobs(
     shop: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked: bool
 ) -> None:
@@ -232,7 +233,9 @@ async def test_copied_project_neither_joins_the_original_nor_takes_its_jobs(
     assert problem.text in caplog.text
 
 
-@pytest.mark.parametrize("name", ["shop", "store"], ids=["restored in place", "moved across file systems"])
+@pytest.mark.parametrize(
+    "name", variants(["shop", "store"], in_ci=["shop"]), ids=["restored in place", "moved across file systems"]
+)
 async def test_copy_gets_its_jobs_after_the_listed_remedy(shop: Path, name: str) -> None:
     await leave_job()
     backup = shop.rename(shop.with_name("backup"))

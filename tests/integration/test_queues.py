@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -129,7 +130,7 @@ async def test_prefetched_job_expires_while_it_waits_on_its_worker():
         assert not await node.failed_jobs()
 
 
-@pytest.mark.parametrize("primary_runs_jobs", [True, False])
+@pytest.mark.parametrize("primary_runs_jobs", variants([True, False], in_ci=[True]))
 async def test_prefetched_jobs_move_to_an_idle_worker_if_a_long_job_is_before_them(primary_runs_jobs):
     release = asyncio.Event()
 

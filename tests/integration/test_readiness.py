@@ -7,6 +7,7 @@ import time
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._model.schema.limits import PROFILES
 
@@ -53,7 +54,8 @@ async def test_log_and_waiting_reason_show_why_a_node_starts_no_jobs(caplog):
 
 
 @pytest.mark.parametrize(
-    ("quorum", "has_journal", "warns"), [(None, False, True), (1, False, False), (None, True, False)]
+    ("quorum", "has_journal", "warns"),
+    variants([(None, False, True), (1, False, False), (None, True, False)], in_ci=[(None, False, True)]),
 )
 async def test_majority_mode_warns_without_a_durable_journal_or_a_quorum(caplog, tmp_path, quorum, has_journal, warns):
     storage = {"data_dir": tmp_path / "data", "durable_disk": True} if has_journal else {}

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.anyio
@@ -99,7 +100,7 @@ async def test_jobs_from_a_journal_run_under_the_new_code(tmp_path: Path, caplog
     assert [text for text in warnings if "paused" not in text] == []
 
 
-@pytest.mark.parametrize("owner", ["old", "new"])
+@pytest.mark.parametrize("owner", variants(["old", "new"], in_ci=["old"]))
 async def test_old_and_new_code_share_duplicates_and_custom_ids(owner: str, caplog: pytest.LogCaptureFixture) -> None:
     old, new = old_and_new(unique="order", max_running=1)
     nodes = {"old": zhero.Node(tasks=[old]), "new": zhero.Node(tasks=[new])}

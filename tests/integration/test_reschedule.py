@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -85,7 +86,15 @@ async def test_suspended_job_keeps_sleeping(node):
 
 @pytest.mark.parametrize(
     ("changes", "problem"),
-    [({}, "needs"), ({"run_in": "3h"}, "expires before"), ({"priority": 101}, "priority"), ({"run_in": "x"}, "run_in")],
+    variants(
+        [
+            ({}, "needs"),
+            ({"run_in": "3h"}, "expires before"),
+            ({"priority": 101}, "priority"),
+            ({"run_in": "x"}, "run_in"),
+        ],
+        in_ci=[({}, "needs")],
+    ),
 )
 async def test_impossible_change_is_refused(node, changes, problem):
     job = await mail.options(run_in="1h", expires="1h").enqueue("a")

@@ -105,7 +105,7 @@ async def test_earlier_call_that_a_parallel_branch_has_finished_later_is_kept():
     assert calls.count("slow") == 2
 
 
-@pytest.mark.parametrize("number", [0, -1, 6, True, "2", 1.0])
+@pytest.mark.parametrize("number", variants([0, -1, 6, True, "2", 1.0], in_ci=[0]))
 async def test_wrong_number_is_refused_and_the_job_stays_failed(number):
     async with TestNode([agent]) as node:
         job = await failed_agent(node)

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._runtime.channel import channel_of
 from zhero.testing import TestNode
 
@@ -54,7 +55,9 @@ async def occupy_worker_until(node: TestNode, end: datetime) -> None:
     await node.advance()
 
 
-@pytest.mark.parametrize(("late", "is_skipped"), [(5 * MINUTE, False), (15 * MINUTE, True)])
+@pytest.mark.parametrize(
+    ("late", "is_skipped"), variants([(5 * MINUTE, False), (15 * MINUTE, True)], in_ci=[(5 * MINUTE, False)])
+)
 async def test_max_late_holds_while_the_workers_are_busy(
     late: timedelta, is_skipped: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -112,7 +115,7 @@ async def test_until_holds_while_the_workers_are_busy() -> None:
         assert (runs, await node.all_jobs()) == ([], {})
 
 
-@pytest.mark.parametrize("is_declared", [True, False])
+@pytest.mark.parametrize("is_declared", variants([True, False], in_ci=[True]))
 async def test_retried_failed_job_keeps_its_planned_time(is_declared: bool) -> None:
     runs: list[datetime] = []
     timing: dict[str, Any] = {"cron": "0 9 * * mon", "tz": "Asia/Tokyo"}
@@ -127,7 +130,7 @@ async def test_retried_failed_job_keeps_its_planned_time(is_declared: bool) -> N
     assert [(run, run.tzinfo) for run in runs] == [(NINE - 9 * HOUR, ZoneInfo("Asia/Tokyo"))] * 2
 
 
-@pytest.mark.parametrize("kind", ["cron", "broadcast", "runtime"])
+@pytest.mark.parametrize("kind", variants(["cron", "broadcast", "runtime"], in_ci=["cron"]))
 async def test_failing_run_gives_way_to_the_next_run(kind: str) -> None:
     runs: list[datetime] = []
     timing: dict[str, Any] = {"cron": "*/5 * * * *"}

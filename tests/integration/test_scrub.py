@@ -13,6 +13,7 @@ import pytest
 import zhero
 from tests.support.markers import files_with
 from tests.support.power_failure import SyncedDisk
+from tests.support.seeds import variants
 from tests.support.waiting import PATIENCE_S, until
 from zhero._model.rules.erasures import Erasures
 from zhero._runtime.storage.journal.journal import Journal
@@ -56,7 +57,7 @@ async def scrub(node: zhero.Node) -> bool:
     return await asyncio.wait_for(result, PATIENCE_S)
 
 
-@pytest.mark.parametrize("layout", ["one", "shared", "separate"])
+@pytest.mark.parametrize("layout", variants(["one", "shared", "separate"], in_ci=["one"]))
 async def test_scrub_leaves_no_bytes_of_removed_jobs_and_keeps_the_others(tmp_path, layout):
     def new_nodes() -> list[zhero.Node]:
         if layout == "separate":

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._api.queries import failures
 from zhero._system.errors import ParamsInvalid
 
@@ -80,7 +81,7 @@ async def test_sensitive_value_is_not_found(node: zhero.Node, jobs: Jobs) -> Non
     assert not await node.search("gold")
 
 
-@pytest.mark.parametrize("limit", [1, 2, 3])
+@pytest.mark.parametrize("limit", variants([1, 2, 3], in_ci=[2]))
 async def test_pages_list_each_job_once(node: zhero.Node, jobs: Jobs, limit: int) -> None:
     page = await node.search("4711", limit=limit)
     found = list(page)
@@ -99,7 +100,11 @@ async def test_job_that_has_finished_twice_is_listed_once(node: zhero.Node, jobs
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"text": " "}, {"text": 4711}, {"text": "a", "limit": 0}, {"text": "a", "after": "nowhere"}]
+    "arguments",
+    variants(
+        [{"text": " "}, {"text": 4711}, {"text": "a", "limit": 0}, {"text": "a", "after": "nowhere"}],
+        in_ci=[{"text": " "}],
+    ),
 )
 async def test_invalid_search_is_refused(node: zhero.Node, arguments: dict[str, Any]) -> None:
     with pytest.raises(ParamsInvalid):
@@ -140,7 +145,9 @@ async def test_shortened_string_finds_waiting_and_finished_jobs(node: zhero.Node
     assert not await node.search("order=9 then='Dear Ann,\\nyour order has been...")
 
 
-@pytest.mark.parametrize("method", ["job", "result", "cancel", "retry", "discard", "stack", "workflow", "run_again"])
+@pytest.mark.parametrize(
+    "method", variants(["job", "result", "cancel", "retry", "discard", "stack", "workflow", "run_again"], in_ci=["job"])
+)
 async def test_id_with_a_lone_surrogate_is_unknown(method: str) -> None:
     async with zhero.Node([flaky]) as node:
         with pytest.raises(zhero.JobNotFound):

@@ -15,6 +15,7 @@ import pytest
 
 import zhero
 from tests.support.counts import job_count
+from tests.support.seeds import variants
 from tests.support.waiting import until
 
 TIMEOUT_S = 20.0
@@ -71,7 +72,7 @@ def types_of(value: Any) -> Any:
 # --- inline runs ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("scope", ["any", "all"])
+@pytest.mark.parametrize("scope", variants(["any", "all"], in_ci=["any"]))
 def test_running_a_task_inline_changes_no_queue_or_schedule(scope: Any) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 

@@ -8,6 +8,7 @@ from typing import Annotated
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._dashboard.actions import run_action
 from zhero.testing import TestNode
 
@@ -28,7 +29,7 @@ def test_dashboard_resumes_the_pause_of_a_hidden_key() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("where", [None, {"token": "s3cret"}])
+@pytest.mark.parametrize("where", variants([None, {"token": "s3cret"}], in_ci=[None]))
 def test_pause_is_hidden_and_can_be_lifted_after_its_argument_becomes_sensitive(where: dict[str, str] | None) -> None:
     async def sync(token: str) -> str:
         return "done"

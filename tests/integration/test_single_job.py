@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 
 TIMEOUT_S = 10.0
 
 
-@pytest.mark.parametrize("has_journals", [False, True])
+@pytest.mark.parametrize("has_journals", variants([False, True], in_ci=[True]))
 def test_enqueue_call_returns_even_if_the_job_blocks_the_workers_event_loop(has_journals: bool, tmp_path: Path) -> None:
     accepted = threading.Semaphore(0)
 

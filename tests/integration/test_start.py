@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._model.schema.ids import NodeId
 from zhero._runtime.discovery import seeds
 from zhero._runtime.discovery.directory import NodeEntry
@@ -18,7 +19,7 @@ PATIENCE_S = 30.0
 LONG_S = 10 * PATIENCE_S
 
 
-@pytest.mark.parametrize("has_journal", [False, True])
+@pytest.mark.parametrize("has_journal", variants([False, True], in_ci=[True]))
 def test_worker_starts_jobs_while_a_known_peer_is_unresponsive(
     has_journal: bool, own_runtime_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -47,8 +48,8 @@ def new_node(tmp_path, name):
     return zhero.Node(tasks=[on_loop, in_thread], cluster=tmp_path.name, data_dir=str(tmp_path / name))
 
 
-@pytest.mark.parametrize("size", [0, 100_000])
-@pytest.mark.parametrize("task", [on_loop, in_thread], ids=lambda task: task.name)
+@pytest.mark.parametrize("size", variants([0, 100_000], in_ci=[100_000]))
+@pytest.mark.parametrize("task", variants([on_loop, in_thread], in_ci=[on_loop]), ids=lambda task: task.name)
 async def test_every_job_runs_once_without_a_further_call(tmp_path, task, size):
     async with new_node(tmp_path, "a") as first, new_node(tmp_path, "b") as second:
         await until(lambda: len(first.members()) == len(second.members()) == 2)
@@ -58,7 +59,7 @@ async def test_every_job_runs_once_without_a_further_call(tmp_path, task, size):
     assert set(runs.values()) == {1}
 
 
-@pytest.mark.parametrize("task", [on_loop, in_thread], ids=lambda task: task.name)
+@pytest.mark.parametrize("task", variants([on_loop, in_thread], in_ci=[on_loop]), ids=lambda task: task.name)
 async def test_stop_under_steady_load_repeats_no_job_after_a_restart(tmp_path, task):
     async with new_node(tmp_path, "a") as node:
         jobs = await stream(node, task)

@@ -12,6 +12,7 @@ from functools import partial
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.streams import Page, values_of
 from tests.support.waiting import PATIENCE_S, until
 from zhero._dashboard.messages import Request
@@ -191,7 +192,7 @@ async def test_stream_sync_times_out_while_the_job_is_quiet_and_can_continue():
         assert await asyncio.to_thread(read, node, job) == ["e", "f"]
 
 
-@pytest.mark.parametrize("method", ["stream_sync", "follow_sync"])
+@pytest.mark.parametrize("method", variants(["stream_sync", "follow_sync"], in_ci=["stream_sync"]))
 async def test_job_that_reads_a_quiet_stream_ends_when_it_is_cancelled(method):
     has_begun = threading.Event()
 
@@ -468,7 +469,7 @@ async def test_connected_reader_gets_the_end_of_a_job_that_keeps_no_result():
         assert await page.end() == ["a", "b"]
 
 
-@pytest.mark.parametrize("result_kib", [1023, 3000])
+@pytest.mark.parametrize("result_kib", variants([1023, 3000], in_ci=[3000]))
 async def test_large_result_with_large_output_reaches_other_processes(result_kib):
     @zhero.task
     async def large():
@@ -578,7 +579,7 @@ async def test_number_of_parts_is_limited(monkeypatch):
         assert page.values == [1, 2, 3]
 
 
-@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("fails", variants([False, True], in_ci=[True]))
 async def test_truncation_by_a_step_is_replayed_unless_its_try_has_failed(fails):
     @zhero.step
     async def flood():

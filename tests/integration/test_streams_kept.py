@@ -10,6 +10,7 @@ from collections import Counter
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.streams import Page
 from tests.support.waiting import PATIENCE_S, until
 from zhero._api.streams.snapshot import current_parts
@@ -90,7 +91,9 @@ async def until_waiting(job: zhero.Job[object], attempt: int = 1) -> None:
     await until(is_waiting)
 
 
-@pytest.mark.parametrize("task", [build_in_thread, build_in_child], ids=["thread", "child"])
+@pytest.mark.parametrize(
+    "task", variants([build_in_thread, build_in_child], in_ci=[build_in_thread]), ids=["thread", "child"]
+)
 async def test_failed_job_keeps_the_last_try_of_its_failed_step(task):
     async with zhero.Node([task]) as node:
         job = await task.enqueue()
@@ -134,7 +137,7 @@ async def test_job_that_is_cancelled_while_suspended_keeps_its_output():
         assert await last_output(node, job.id, zhero.JobCancelled) == ["hello"]
 
 
-@pytest.mark.parametrize("ending", ["cancelled", "expired"])
+@pytest.mark.parametrize("ending", variants(["cancelled", "expired"], in_ci=["cancelled"]))
 async def test_job_that_ends_while_it_waits_for_a_retry_keeps_its_output(ending):
     @zhero.task(retries=1, backoff=3600, expires=60)
     async def flaky():
@@ -168,7 +171,9 @@ async def test_full_node_keeps_no_output_of_failed_jobs():
         assert (lengths[0], lengths[-1]) == (1, 0)
 
 
-@pytest.mark.parametrize("task", [wait_in_thread, wait_in_child], ids=["thread", "child"])
+@pytest.mark.parametrize(
+    "task", variants([wait_in_thread, wait_in_child], in_ci=[wait_in_thread]), ids=["thread", "child"]
+)
 async def test_suspended_job_keeps_its_progress_through_replays(task):
     async with zhero.Node([task]):
         await until_waiting(job := await task.enqueue())

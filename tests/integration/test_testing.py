@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._model.schema.requests import AwaitResult
 from zhero._runtime.driver.mailbox import Mailbox
 from zhero.testing import TestNode
@@ -97,8 +98,14 @@ async def test_job_that_awaits_a_delayed_job_resumes_when_the_clock_advances() -
         assert [await job.result(timeout=5) for job in jobs] == ["a", "b"]
 
 
-@pytest.mark.parametrize("task", [await_delayed_in_thread, follow_delayed_in_thread], ids=["result", "follow"])
-@pytest.mark.parametrize(("before_s", "after_s"), [(0.2, 0), (0, 0.2)], ids=["before", "after"])
+@pytest.mark.parametrize(
+    "task",
+    variants([await_delayed_in_thread, follow_delayed_in_thread], in_ci=[await_delayed_in_thread]),
+    ids=["result", "follow"],
+)
+@pytest.mark.parametrize(
+    ("before_s", "after_s"), variants([(0.2, 0), (0, 0.2)], in_ci=[(0.2, 0)]), ids=["before", "after"]
+)
 async def test_advance_waits_for_a_thread_that_is_descheduled_while_it_asks_for_a_result(
     monkeypatch, task, before_s, after_s
 ):

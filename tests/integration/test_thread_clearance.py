@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._core.engine.ports.executor import ExecutorPort
 from zhero._runtime.driver.driver import Driver
@@ -34,7 +35,7 @@ EVENTS: dict[str, Callable[[Driver], object]] = {
 }
 
 
-@pytest.mark.parametrize("event", EVENTS)
+@pytest.mark.parametrize("event", variants(EVENTS, in_ci=["nothing"]))
 async def test_thread_continues_only_while_every_job_may_start(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clearance, "VALID_NS", 10**15)
     monkeypatch.setattr(thread_outcomes, "OVERDUE_S", math.inf)

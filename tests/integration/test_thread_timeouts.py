@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.queries import waiting
 from zhero._cli.main import main
@@ -28,12 +29,15 @@ def per_customer(customer: Annotated[int, zhero.Limit(running=1)]) -> None: ...
 
 @pytest.mark.parametrize(
     ("signature", "options", "settings"),
-    [
-        (unlimited, {"max_running": 1}, {}),
-        (per_customer, {}, {}),
-        (unlimited, {}, {"max_running": 1}),
-        (unlimited, {"unique": zhero.Unique(then="again")}, {}),
-    ],
+    variants(
+        [
+            (unlimited, {"max_running": 1}, {}),
+            (per_customer, {}, {}),
+            (unlimited, {}, {"max_running": 1}),
+            (unlimited, {"unique": zhero.Unique(then="again")}, {}),
+        ],
+        in_ci=[(unlimited, {"max_running": 1}, {})],
+    ),
 )
 async def test_next_job_waits_for_a_timed_out_thread(
     signature: Any, options: dict[str, Any], settings: dict[str, Any], caplog: pytest.LogCaptureFixture
@@ -61,7 +65,7 @@ async def test_next_job_waits_for_a_timed_out_thread(
         await first.result()
 
 
-@pytest.mark.parametrize("timeout", [None, 0.01])
+@pytest.mark.parametrize("timeout", variants([None, 0.01], in_ci=[0.01]))
 async def test_stopped_node_keeps_the_job_of_a_thread_until_it_ends(timeout: float | None) -> None:
     gate, starts = threading.Event(), []
 
@@ -85,7 +89,7 @@ async def test_stopped_node_keeps_the_job_of_a_thread_until_it_ends(timeout: flo
     assert starts == [1]
 
 
-@pytest.mark.parametrize("timeout", [None, 0.01])
+@pytest.mark.parametrize("timeout", variants([None, 0.01], in_ci=[0.01]))
 def test_thread_is_unwound_when_the_event_loop_of_its_node_ends(
     timeout: float | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -139,7 +143,7 @@ async def test_cancelled_thread_still_times_out(caplog: pytest.LogCaptureFixture
             await job.result(TIMEOUT_S)
 
 
-@pytest.mark.parametrize("returns", [False, True])
+@pytest.mark.parametrize("returns", variants([False, True], in_ci=[True]))
 async def test_cancelled_thread_may_succeed_but_is_not_retried(
     returns: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 from fastapi import Depends
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
@@ -77,7 +78,9 @@ async def in_batch(items: list[str], slow: Slow) -> None:
 
 
 @pytest.mark.parametrize(
-    "task", [on_loop, in_thread, in_child, in_middleware, in_setup, in_batch], ids=lambda task: task.__name__
+    "task",
+    variants([on_loop, in_thread, in_child, in_middleware, in_setup, in_batch], in_ci=[on_loop]),
+    ids=lambda task: task.__name__,
 )
 async def test_slow_cleanup_does_not_replace_what_the_job_has_raised(task: Any) -> None:
     async with zhero.Node([task]):

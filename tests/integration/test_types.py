@@ -20,6 +20,7 @@ import pytest
 
 import zhero
 from tests.support.fake_hub import enqueue_all
+from tests.support.seeds import variants
 from zhero._api.tasks.enqueue import prepare_texts, submit
 from zhero._api.tasks.template import JobTemplate
 
@@ -157,7 +158,7 @@ globals().update({task.name: task for task in TASKS.values()})
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("executor", ["async", "thread", "process"])
+@pytest.mark.parametrize("executor", variants(["async", "thread", "process"], in_ci=["async"]))
 async def test_annotated_values_round_trip(executor: str) -> None:
     combinations = {key: task for key, task in TASKS.items() if key[2] == executor}
     async with zhero.Node(tasks=list(combinations.values())) as node:
@@ -193,7 +194,7 @@ async def of_anything(value: Any, **more: object) -> Any:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("kind", VALUES)
+@pytest.mark.parametrize("kind", variants(VALUES, in_ci=["int"]))
 async def test_unannotated_value_either_arrives_unchanged_or_is_rejected(kind: str) -> None:
     value = VALUES[kind][1]
     async with zhero.Node(tasks=[unannotated, of_anything]) as node:

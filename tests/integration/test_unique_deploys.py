@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -26,8 +27,8 @@ def second_version(**options: Any) -> Any:
     return zhero.task(**options)(sync)
 
 
-@pytest.mark.parametrize("has_finished", [False, True])
-@pytest.mark.parametrize("is_chosen_by_caller", [False, True])
+@pytest.mark.parametrize("has_finished", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("is_chosen_by_caller", variants([False, True], in_ci=[True]))
 async def test_new_parameter_with_a_default_does_not_change_the_key(
     has_finished: bool, is_chosen_by_caller: bool
 ) -> None:
@@ -43,7 +44,7 @@ async def test_new_parameter_with_a_default_does_not_change_the_key(
         assert not (await new.options(**chosen).enqueue(7, "us")).existed
 
 
-@pytest.mark.parametrize("run_in", [0, 60])
+@pytest.mark.parametrize("run_in", variants([0, 60], in_ci=[60]))
 async def test_added_or_changed_rule_applies_to_waiting_jobs(run_in: int) -> None:
     async with TestNode([first_version()], workers=0) as node:
         job = await node.enqueue("sync", {"customer": 7, "day": "monday"}, run_in=run_in)

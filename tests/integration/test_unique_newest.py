@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +38,7 @@ class Index:
         self.task = index
 
 
-@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 async def test_older_job_is_not_retried_and_shares_the_newer_result(then: str) -> None:
     index = Index(then, retries=3)
     async with TestNode([index.task]) as node, asyncio.timeout(TIMEOUT_S):
@@ -51,7 +52,7 @@ async def test_older_job_is_not_retried_and_shares_the_newer_result(then: str) -
         assert await waiting == await node.result(old.id) == "new"
 
 
-@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 async def test_superseded_failed_job_cannot_be_retried_even_after_a_restart(then: str, tmp_path: Path) -> None:
     index = Index(then, result_ttl=0)
     index.may_fail.set()

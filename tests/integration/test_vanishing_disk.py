@@ -10,6 +10,7 @@ import pytest
 
 import zhero
 from tests.support.ports import free_port
+from tests.support.seeds import variants
 from tests.support.web_server import environment
 from zhero._api.node.node import declare_server
 from zhero._runtime.discovery import mounts
@@ -34,13 +35,18 @@ def server(**settings) -> zhero.Node:
     return node
 
 
-@pytest.mark.parametrize("settings", [{}, {"data_dir": "data"}, {"nodes_per_host": 1}, {"durable_disk": False}])
+@pytest.mark.parametrize(
+    "settings", variants([{}, {"data_dir": "data"}, {"nodes_per_host": 1}, {"durable_disk": False}], in_ci=[{}])
+)
 async def test_server_does_not_start_and_names_the_remedies(vanishing, settings) -> None:
     with pytest.raises(zhero.DataDirInvalid, match=r'Mount a volume.*(`join`|Private Space).*data_dir="none"'):
         await server(**settings).__aenter__()
 
 
-@pytest.mark.parametrize("settings", [{"data_dir": "none"}, {"durability": "memory"}, {"durable_disk": True}])
+@pytest.mark.parametrize(
+    "settings",
+    variants([{"data_dir": "none"}, {"durability": "memory"}, {"durable_disk": True}], in_ci=[{"data_dir": "none"}]),
+)
 async def test_server_starts_after_an_explicit_choice(vanishing, settings) -> None:
     async with server(**settings) as node:
         assert node.state == "running"

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._model.views.reasons import WaitReason
 from zhero._system.errors import ParamsInvalid
@@ -182,7 +183,7 @@ async def test_job_without_a_worker_or_a_task_says_so_on_every_node() -> None:
         assert (await reason(second, job, "no_node")).text == "no node has the task plain"
 
 
-@pytest.mark.parametrize("limit", [None, 10])
+@pytest.mark.parametrize("limit", variants([None, 10], in_ci=[10]))
 async def test_stages_separate_retries_from_scheduled_jobs(client: zhero.Client, limit: int | None) -> None:
     jobs: dict[Any, zhero.Job[Any]] = {
         "running": await started(await plain.enqueue()),

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.node import standby
 from zhero._dashboard.readiness import why_not_ready
@@ -84,7 +85,7 @@ async def assert_waiting(*calls, for_s=0.3):
     assert not done
 
 
-@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize("is_connected", variants([False, True], in_ci=[True]))
 async def test_calls_wait_through_a_stop_and_keep_their_order(is_connected):
     async with node("old", 1) as old, node("web", 0) as web:
         if is_connected:
@@ -213,7 +214,7 @@ async def test_stopping_node_takes_a_place_for_its_waiting_calls(monkeypatch):
     assert posted == [0, 1, 2]
 
 
-@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize("is_connected", variants([False, True], in_ci=[True]))
 async def test_stop_ends_the_wait_of_a_node_that_can_have_no_place(is_connected):
     async with node("old", 1) as old, node("web", 0, drain_timeout="1h") as web:
         if is_connected:

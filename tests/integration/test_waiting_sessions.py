@@ -14,6 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 
 import zhero
 from tests.support.memory_app import approval, quick
+from tests.support.seeds import variants
 from tests.support.steps import DAY
 from zhero._runtime.executor import memory_waits
 from zhero.sqlalchemy import enqueue_after_commit
@@ -72,8 +73,8 @@ OPENERS: dict[str, Callable[[Engine], Any]] = {
 
 @reads_and_writes
 @pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
-@pytest.mark.parametrize("place", ["thread", "coroutine", "dependency"])
-@pytest.mark.parametrize("opener", OPENERS)
+@pytest.mark.parametrize("place", variants(["thread", "coroutine", "dependency"], in_ci=["thread"]))
+@pytest.mark.parametrize("opener", variants(OPENERS, in_ci=["session"]))
 async def test_only_a_write_prevents_a_suspension(engine: Engine, opener: str, place: str, statement: Any) -> None:
     def get_db() -> Iterator[Any]:
         with OPENERS[opener](engine) as db:
@@ -106,8 +107,8 @@ ASYNC_OPENERS: dict[str, Callable[[Any], Any]] = {
 
 
 @reads_and_writes
-@pytest.mark.parametrize("is_dependency", [False, True])
-@pytest.mark.parametrize("opener", ASYNC_OPENERS)
+@pytest.mark.parametrize("is_dependency", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("opener", variants(ASYNC_OPENERS, in_ci=["session"]))
 async def test_only_an_async_write_prevents_a_suspension(
     engine: Engine, opener: str, is_dependency: bool, statement: Any
 ) -> None:
@@ -142,7 +143,7 @@ MORE_THAN_READS: dict[str, Callable[[Session], Any]] = {
 }
 
 
-@pytest.mark.parametrize("action", MORE_THAN_READS)
+@pytest.mark.parametrize("action", variants(MORE_THAN_READS, in_ci=["not flushed"]))
 async def test_session_that_has_done_more_than_read_stays_open(engine: Engine, action: str) -> None:
     def job() -> None:
         with Session(engine) as db:
@@ -176,7 +177,12 @@ async def test_lock_or_snapshot_prevents_a_suspension(engine: Engine, query: str
     assert not await is_suspended(job)
 
 
-@pytest.mark.parametrize(("commits", "kept_count"), [(False, memory_waits.CONNECTIONS_MAX_COUNT), (True, 0)])
+@pytest.mark.parametrize(
+    ("commits", "kept_count"),
+    variants(
+        [(False, memory_waits.CONNECTIONS_MAX_COUNT), (True, 0)], in_ci=[(False, memory_waits.CONNECTIONS_MAX_COUNT)]
+    ),
+)
 async def test_few_waiting_jobs_keep_a_connection(engine: Any, commits: bool, kept_count: int) -> None:
     started: list[int] = []
 

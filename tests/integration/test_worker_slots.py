@@ -11,6 +11,7 @@ from contextvars import copy_context
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._api.tasks.enqueue import prepare, submit_sync
 
 pytestmark = pytest.mark.anyio
@@ -41,7 +42,7 @@ COMMANDS = {
 }
 
 
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", variants(COMMANDS, in_ci=["enqueue"]))
 async def test_thread_job_keeps_its_slot_during_a_blocking_command(command):
     started, has_backlog = threading.Event(), threading.Event()
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero._system.errors import JobNotFound
 
 CLUSTER = "workflow-view"
@@ -92,7 +93,7 @@ async def test_failed_workflow_names_the_failed_job(tmp_path: Path) -> None:
         assert view.steps[1].elements[0].error == "ValueError: page 20 is broken"
 
 
-@pytest.mark.parametrize("custom_id", [None, "site-17", "ab" * 16])
+@pytest.mark.parametrize("custom_id", variants([None, "site-17", "ab" * 16], in_ci=["site-17"]))
 async def test_finished_workflow_is_shown_after_a_restart(tmp_path: Path, custom_id: str | None) -> None:
     async with make_node(tmp_path):
         job = await site(3, custom_id).enqueue()

@@ -15,6 +15,7 @@ from tests.sim.tasks import SimTask
 from tests.sim.trace import InvariantViolation
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.dispatch.schedules.dynamic_scheduler import DynamicScheduler
 from zhero._core.engine.engine import Engine
 from zhero._core.replication.log import ShardLog
@@ -169,7 +170,7 @@ def kill_owner_and_finish(simulation: Simulation) -> None:
     simulation.check_liveness()
 
 
-@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize("name", variants(CHANGES, in_ci=["replacement"]))
 def test_change_survives_a_takeover(name: str, simulation: Simulation) -> None:
     make_change, _ = CHANGES[name]
     make_change(simulation, lambda: None)
@@ -177,7 +178,7 @@ def test_change_survives_a_takeover(name: str, simulation: Simulation) -> None:
     assert simulation.coverage[f"accepted {name}"]
 
 
-@pytest.mark.parametrize("name", CHANGES)
+@pytest.mark.parametrize("name", variants(CHANGES, in_ci=["replacement"]))
 def test_change_that_a_takeover_undoes_is_detected(name: str, simulation: Simulation) -> None:
     make_change, patch = CHANGES[name]
     with pytest.MonkeyPatch.context() as monkeypatch:

@@ -7,6 +7,7 @@ import pytest
 from tests.sim.tasks import SimTask
 from tests.support.script_clients import ScriptClient
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.requests import Accepted, Refusal
 from zhero._model.schema.values import TaskSpec
@@ -31,8 +32,8 @@ def connected_client():
 
 
 # A frame takes 5 ms. These deaths are before the call arrives, before it is replicated, and before the reply.
-@pytest.mark.parametrize("after_ms", [2, 6, 8, 12, 14])
-@pytest.mark.parametrize("delay_s", [0, 3])
+@pytest.mark.parametrize("after_ms", variants([2, 6, 8, 12, 14], in_ci=[8]))
+@pytest.mark.parametrize("delay_s", variants([0, 3], in_ci=[3]))
 def test_job_runs_once_if_its_node_dies_during_the_call(after_ms, delay_s):
     script, client = connected_client()
     job = client.enqueue(PLAIN, delay_s=delay_s)

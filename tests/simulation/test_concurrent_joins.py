@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.replication.roles import Role
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.requests import Leave
@@ -20,7 +21,7 @@ def knows(script: Script, name: str, other: str) -> bool:
     ]
 
 
-@pytest.mark.parametrize("blocked_s", [0, 2])
+@pytest.mark.parametrize("blocked_s", variants([0, 2], in_ci=[2]))
 def test_handoff_keeps_the_job_of_a_worker_that_the_successor_does_not_know(blocked_s) -> None:
     script = Script(*"abcd", tasks=[SLOW], workers=0)
     for name, contact in ("ab", "ba", "ca", "db"):

@@ -12,6 +12,7 @@ from tests.sim.environment.calendar import next_cron_time
 from tests.sim.runner import SeedResult, run_seed
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.values import TaskSpec
 
 SEEDS = range(40)
@@ -43,7 +44,7 @@ def test_command_line_accepts_the_cron_flag(capsys: pytest.CaptureFixture[str]) 
     assert "2 seeds, 0 failed" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop", "restart all"])
+@pytest.mark.parametrize("fault", variants(["kill", "stop", "restart all"], in_ci=["kill"]))
 def test_run_on_start_runs_the_latest_cron_time_once_in_the_cluster(fault: str) -> None:
     period_ms = 120_000
     task = SimTask(TaskSpec("report", cron=f"{period_ms} UTC", run_on_start=True), run_ms=(10, 10))

@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.entries import CheckpointSaved
 from zhero._model.schema.requests import ActionResult, SaveCheckpoint
 from zhero._model.schema.values import JobState, TaskSpec
@@ -39,7 +40,7 @@ def merge_damaged_copy_with_older_one(*, unreadable_count: int = 0) -> None:
     script.finish()
 
 
-@pytest.mark.parametrize("marks_max_count", [1_000, 0], ids=["listed", "not listed"])
+@pytest.mark.parametrize("marks_max_count", variants([1_000, 0], in_ci=[0]), ids=["listed", "not listed"])
 def test_older_copy_does_not_undo_the_checkpoint_of_a_held_job(
     marks_max_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.tasks import ENQUEUED_TASKS, SimTask
 from tests.sim.trace import InvariantViolation, TraceStep
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.engine.ports.disk import DiskPort
 from zhero._model.schema.journal import JournalContents
 from zhero._model.schema.messages import DropReplica, Frame
@@ -45,7 +46,7 @@ def enqueue_delayed(simulation: Simulation, checker: ClusterChecker) -> JobHisto
     return checker.histories.jobs[job]
 
 
-@pytest.mark.parametrize("kills_holders", [True, False])
+@pytest.mark.parametrize("kills_holders", variants([True, False], in_ci=[True]))
 def test_loss_is_exempt_only_if_every_copy_was_destroyed(kills_holders: bool) -> None:
     simulation, checker = start_cluster(4)
     history = enqueue_delayed(simulation, checker)
@@ -56,7 +57,7 @@ def test_loss_is_exempt_only_if_every_copy_was_destroyed(kills_holders: bool) ->
     assert checker.loss_checker.may_be_lost(history) is kills_holders
 
 
-@pytest.mark.parametrize("is_released", [True, False])
+@pytest.mark.parametrize("is_released", variants([True, False], in_ci=[True]))
 def test_replica_of_a_blocked_backup_is_a_copy_unless_its_primary_has_released_it(is_released: bool) -> None:
     quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))
     script = Script("a", "b", "c", tasks=[quick], journals=False)
@@ -79,7 +80,7 @@ def test_replica_of_a_blocked_backup_is_a_copy_unless_its_primary_has_released_i
     assert script.has_succeeded(job) is not is_released
 
 
-@pytest.mark.parametrize("is_from_dead_primary", [True, False])
+@pytest.mark.parametrize("is_from_dead_primary", variants([True, False], in_ci=[True]))
 def test_release_explains_a_loss_only_if_the_dead_primary_sent_it(is_from_dead_primary: bool) -> None:
     simulation, checker = start_cluster(3)
     job = enqueue_delayed(simulation, checker).job
@@ -131,7 +132,8 @@ def test_two_owners_are_no_exemption_without_a_partition() -> None:
 
 
 @pytest.mark.parametrize(
-    ("has_journal", "has_newcomer", "is_exempt"), [(False, False, True), (False, True, False), (True, False, False)]
+    ("has_journal", "has_newcomer", "is_exempt"),
+    variants([(False, False, True), (False, True, False), (True, False, False)], in_ci=[(False, False, True)]),
 )
 def test_rate_limit_starts_afresh_only_after_the_last_process_has_exited_without_a_journal(
     has_journal: bool, has_newcomer: bool, is_exempt: bool

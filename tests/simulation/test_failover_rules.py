@@ -124,7 +124,7 @@ def test_snapshot_that_arrives_after_its_backup_has_left_is_outdated() -> None:
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
-@pytest.mark.parametrize("is_successor_first", [False, True])
+@pytest.mark.parametrize("is_successor_first", variants([False, True], in_ci=[True]))
 def test_end_of_a_hold_does_not_repeat_an_at_most_once_job(is_successor_first: bool) -> None:
     once = replace(ONCE, run_ms=(500, 500))
     script = Script("a", "b", tasks=[once])
@@ -156,7 +156,7 @@ def test_owner_that_dies_before_its_first_heartbeat_arrives_is_replaced_promptly
     script.expect(script.has_succeeded(job), "P6: the job of a killed node is late", job)
 
 
-@pytest.mark.parametrize("earlier_delay_s", [0, 0.1])
+@pytest.mark.parametrize("earlier_delay_s", variants([0, 0.1], in_ci=[0.1]))
 def test_old_cluster_keeps_a_job_that_only_a_late_backup_has(
     monkeypatch: pytest.MonkeyPatch, earlier_delay_s: float
 ) -> None:
@@ -307,7 +307,9 @@ def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_w
     script.expect(len(script.runs_of(job)) == 2, REPEATED, job)
 
 
-@pytest.mark.parametrize(("route", "one_way"), [("ab", False), ("ab", True), ("ba", True)])
+@pytest.mark.parametrize(
+    ("route", "one_way"), variants([("ab", False), ("ab", True), ("ba", True)], in_ci=[("ab", False)])
+)
 def test_job_finishes_while_the_link_between_its_primary_and_its_worker_is_cut(route: str, one_way: bool) -> None:
     script = Script("a", "b", "c", tasks=[TICK])
     script.form_cluster("a", "b", "c")
@@ -374,7 +376,7 @@ def test_hold_ends_when_the_primary_returns() -> None:
     script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
 
 
-@pytest.mark.parametrize("ending", ["kill", "stop"])
+@pytest.mark.parametrize("ending", variants(["kill", "stop"], in_ci=["kill"]))
 def test_no_hold_awaits_a_log_that_its_primary_has_never_journaled(ending: str) -> None:
     script = Script("a", "b", tasks=[QUICK])
     script.form_cluster("a", "b")
@@ -422,16 +424,16 @@ def restart_after_losing_a_write(
     return script, job
 
 
-@pytest.mark.parametrize("stops_backup", [False, True])
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("stops_backup", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts, stops_backup) -> None:
     script, job = restart_after_losing_a_write(QUICK, starts, delay_ms=30_000, stops_backup=stops_backup)
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
 
 
-@pytest.mark.parametrize("stops_backup", [False, True])
-@pytest.mark.parametrize("delay_ms", [0, 1_000, 30_000])
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("stops_backup", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("delay_ms", variants([0, 1_000, 30_000], in_ci=[1_000]))
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_at_most_once_job_that_its_killed_primary_lacks_is_lost(starts, delay_ms, stops_backup) -> None:
     script, job = restart_after_losing_a_write(ONCE, starts, delay_ms=delay_ms, stops_backup=stops_backup)
     failed = [
@@ -450,7 +452,7 @@ def test_job_that_an_operator_has_released_does_not_run_again_when_the_primary_r
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
-@pytest.mark.parametrize("gap_s", [0, 20])
+@pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
 def test_older_journal_does_not_end_a_hold(gap_s: int) -> None:
     script = Script("a", "b", "c", tasks=[QUICK])
     script.form_cluster("a", "b", "c")
@@ -488,7 +490,7 @@ def test_held_jobs_keep_their_turns_under_strict_fifo() -> None:
     script.expect([started.run.job for started in script.runs] == jobs, "P3: the jobs did not run in order", *jobs)
 
 
-@pytest.mark.parametrize("starts", ["".join(order) for order in permutations("abc")])
+@pytest.mark.parametrize("starts", variants(["".join(order) for order in permutations("abc")], in_ci=["abc"]))
 def test_nodes_that_stop_and_start_one_by_one_run_each_job_once(starts: str) -> None:
     script = Script("a", "b", "c", tasks=[QUICK])
     script.form_cluster("a", "b", "c")
@@ -525,7 +527,7 @@ class LargeResult(SimTask):
         return duration_ms, replace(report, outcome=Outcome(Status.SUCCEEDED, encode("x" * 300_000, "result")))
 
 
-@pytest.mark.parametrize("task_class", [SimTask, LargeResult])
+@pytest.mark.parametrize("task_class", variants([SimTask, LargeResult], in_ci=[SimTask]))
 def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary(task_class) -> None:
     task = task_class(TaskSpec("task"), run_ms=(2_000, 2_000))
     script = Script("a", "b", tasks=[task])
@@ -605,9 +607,9 @@ def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_o
     script.finish()
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
-@pytest.mark.parametrize("gap_s", [0, 20])
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("is_killed", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(starts: str, gap_s: int, is_killed: bool) -> None:
     script = Script("a", "b", "c", "d", tasks=[QUICK, ONCE])
     script.form_cluster("a", "b")
@@ -637,9 +639,9 @@ def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(starts: str,
     script.finish()
 
 
-@pytest.mark.parametrize("delay_s", [0, 30], ids=["own", "delayed"])
-@pytest.mark.parametrize("gap_s", [0, 20])
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("delay_s", variants([0, 30], in_ci=[30]), ids=["own", "delayed"])
+@pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_two_killed_primaries_of_one_shard_do_not_end_the_hold_for_the_third(starts, gap_s, delay_s) -> None:
     script = Script("a", "b", "c", tasks=[ONCE], workers=0)
     script.form_cluster("a", "b")
@@ -666,8 +668,8 @@ def test_two_killed_primaries_of_one_shard_do_not_end_the_hold_for_the_third(sta
     script.finish()
 
 
-@pytest.mark.parametrize("gap_s", [0, 20])
-@pytest.mark.parametrize("starts", ["ac", "ca"])
+@pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
+@pytest.mark.parametrize("starts", variants(["ac", "ca"], in_ci=["ac"]))
 def test_hold_does_not_await_a_removed_node_that_has_handed_the_held_job_on(starts: str, gap_s: int) -> None:
     script = Script("a", "b", "c", tasks=[ONCE])
     script.form_cluster("a", "b")
@@ -701,7 +703,7 @@ def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script.expect(script.has_succeeded(job), "P6: a refused job waits for the periodic check", job)
 
 
-@pytest.mark.parametrize("returns_alone", [False, True])
+@pytest.mark.parametrize("returns_alone", variants([False, True], in_ci=[True]))
 def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns_alone: bool) -> None:
     spec = TaskSpec("charge", on_failure=FailureHandler("notify", ("job_id",)))
     charge = SimTask(spec, run_ms=(1_000, 1_000), ends=(("discard", 1),))
@@ -818,7 +820,7 @@ def test_primary_whose_handoff_was_not_confirmed_does_not_repeat_a_job() -> None
     script.expect(len(set(jobs)) == len(jobs), REPEATED, job)
 
 
-@pytest.mark.parametrize("first_gap_s", [0, 20])
+@pytest.mark.parametrize("first_gap_s", variants([0, 20], in_ci=[20]))
 def test_hold_of_a_primary_ends_when_its_backup_returns_without_having_continued(first_gap_s: int) -> None:
     script, job = leave_beside_blocked_backup()
     script.kill("b")
@@ -835,7 +837,7 @@ def test_hold_of_a_primary_ends_when_its_backup_returns_without_having_continued
     script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
 
 
-@pytest.mark.parametrize("first", ["a", "b"])
+@pytest.mark.parametrize("first", variants(["a", "b"], in_ci=["a"]))
 def test_holds_end_when_primary_and_backup_each_expected_the_other_to_continue(first: str) -> None:
     script = Script("a", "b", tasks=[QUICK])
     script.form_cluster("a", "b")
@@ -870,7 +872,7 @@ def stop_together(task: SimTask) -> tuple[Script, JobId]:
     return script, job
 
 
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_only_one_of_two_nodes_that_stopped_together_runs_a_job_alone(starts: str) -> None:
     script, job = stop_together(QUICK)
     for name in starts:
@@ -887,7 +889,7 @@ def test_primary_that_no_member_has_succeeded_holds_no_at_most_once_job() -> Non
     script.expect(script.has_succeeded(job), "P6: a scale-down needs an operator", job)
 
 
-@pytest.mark.parametrize("is_backup_cut_off", [False, True])
+@pytest.mark.parametrize("is_backup_cut_off", variants([False, True], in_ci=[True]))
 def test_restarted_primary_does_not_start_an_at_most_once_job_without_its_backup(is_backup_cut_off: bool) -> None:
     script = Script("a", "b", tasks=[ONCE])
     script.form_cluster("a", "b")
@@ -936,8 +938,8 @@ def test_restarted_owner_merges_no_call_into_a_job_that_a_member_has_finished() 
     script.expect(len(script.runs) == 2, "P1: an accepted call never ran")
 
 
-@pytest.mark.parametrize("replaced_on", ["a", "b"])
-@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize("replaced_on", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize("has_run", variants([False, True], in_ci=[True]))
 def test_replacement_runs_once_if_its_job_has_finished_beyond_a_partition(replaced_on: str, has_run: bool) -> None:
     rebuild = SimTask(TaskSpec("rebuild", unique=UniqueRule(by=("key",), then="replace")), run_ms=(10, 10))
     old, new = (encode({"key": 1, "text": text}, "params") for text in ("old", "new"))
@@ -972,7 +974,7 @@ def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None
     script.expect(script.runs[1].at_s - script.runs[0].at_s < 62, "P4: a periodic task is late")
 
 
-@pytest.mark.parametrize("seed", variants(range(10), in_ci=[0, 1, 2]))
+@pytest.mark.parametrize("seed", variants(range(10), in_ci=[0]))
 def test_small_profile_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed, features=(), profile="small")
     assert not result.violation, result.format_failure()
@@ -1012,7 +1014,7 @@ def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> No
     script.expect(len(script.runs) > count + 10, "P4: a periodic task skipped as many runs as its owner had missed")
 
 
-@pytest.mark.parametrize("starts", ["ab", "ba"])
+@pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
     monkeypatch: pytest.MonkeyPatch, starts: str
 ) -> None:
@@ -1041,12 +1043,17 @@ def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
     script.finish()
 
 
-@pytest.mark.parametrize("seed", [10200528, 10200549], ids=["every journal lost the end", "the primary is paused"])
+@pytest.mark.parametrize(
+    "seed",
+    variants([10200528, 10200549], in_ci=[10200549]),
+    ids=["every journal lost the end", "the primary is paused"],
+)
 def test_killed_node_may_repeat_a_job_if_no_running_node_has_its_outcome(seed: int) -> None:
     result = run_seed(seed, features=(), profile="small")
     assert not result.violation, result.format_failure()
 
 
+@pytest.mark.release
 def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:
     # The replica comes from a damaged journal, and the successor has died.
     result = run_seed(9840151, features=(), profile="small")

@@ -20,6 +20,7 @@ from tests.simulation.test_forgotten_logs import return_with_finished_workflow
 from tests.support.flows import FLOW, step
 from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.calls.admission import Admission
 from zhero._core.dispatch.workflows.runner import WorkflowRunner
 from zhero._core.effects.buffer import EffectBuffer
@@ -617,7 +618,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", variants(BUGS, in_ci=["a message is accepted on a full disk"]))
 def test_checker_reports_the_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[name].patch(monkeypatch)
     with pytest.raises(InvariantViolation, match=f"^{BUGS[name].violation}"):

@@ -40,7 +40,10 @@ def kill_host_of(script, job):
 
 
 @pytest.mark.parametrize("seed", variants([0, 1], in_ci=[0]))
-@pytest.mark.parametrize(("worker", "primary"), [("web-1", "web-5"), ("web-3", "web-1"), ("web-5", "web-1")])
+@pytest.mark.parametrize(
+    ("worker", "primary"),
+    variants([("web-1", "web-5"), ("web-3", "web-1"), ("web-5", "web-1")], in_ci=[("web-1", "web-5")]),
+)
 def test_three_hosts_lose_no_job_when_the_first_rerun_kills_its_host_at_once(worker, primary, seed):
     script, hog, waiting = start_hog(HOSTS, worker=worker, primary=primary, seed=seed)
     first = kill_host_of(script, hog)
@@ -54,7 +57,9 @@ def test_three_hosts_lose_no_job_when_the_first_rerun_kills_its_host_at_once(wor
         script.expect(script.has_succeeded(job), "P1: a job is lost", job)
 
 
-@pytest.mark.parametrize(("count", "backups"), [(2, 1), (3, 0)], ids=["one host is left", "no backups"])
+@pytest.mark.parametrize(
+    ("count", "backups"), variants([(2, 1), (3, 0)], in_ci=[(2, 1)]), ids=["one host is left", "no backups"]
+)
 def test_first_rerun_does_not_wait_for_replicas_that_cannot_be_made(count, backups):
     script, hog, _ = start_hog(HOSTS[:count], worker="web-3", primary="web-1", limits=Limits(backups=backups))
     kill_host_of(script, hog)

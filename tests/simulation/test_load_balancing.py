@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, T, form_cluster
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.messages import (
     AppendEntries,
@@ -155,7 +155,7 @@ def test_scheduled_runs_use_the_same_message_types_as_ordinary_jobs() -> None:
 
 
 @pytest.mark.parametrize("seed", seeds_by_tier(range(5), quick=1))
-@pytest.mark.parametrize("at_once", [True, False])
+@pytest.mark.parametrize("at_once", variants([True, False], in_ci=[True]))
 def test_three_equal_members_each_run_about_a_third_of_the_jobs(at_once: bool, seed: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     rng = Random(seed)

@@ -107,7 +107,7 @@ def expect_prompt_refusals(script: Script, names: str, *, seconds: float) -> Non
         script.expect(is_refused(reply(), Refusal.UNKNOWN_JOB), f"P7: {call} on {name} got {reply()}")
 
 
-@pytest.mark.parametrize(("victim", "others"), [("a", "bc"), ("b", "ac")])
+@pytest.mark.parametrize(("victim", "others"), variants([("a", "bc"), ("b", "ac")], in_ci=[("a", "bc")]))
 def test_jobs_are_found_after_a_kill(victim: str, others: str) -> None:
     script = cluster()
     calls = store_jobs(script, victim)
@@ -175,7 +175,7 @@ def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> No
     expect_prompt_refusals(script, "abc", seconds=0.1)
 
 
-@pytest.mark.parametrize("blocker", [Blocker.RECOVERY, Blocker.INBOX_CALLS])
+@pytest.mark.parametrize("blocker", variants([Blocker.RECOVERY, Blocker.INBOX_CALLS], in_ci=[Blocker.RECOVERY]))
 def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -> None:
     script = cluster()
     remove_workers(script)
@@ -201,7 +201,7 @@ def test_lookup_that_stays_undecided_names_the_silent_member() -> None:
     assert answer == Refused(Refusal.NOT_PRIMARY, f"{NEVER:032x} (no reply from b)")
 
 
-@pytest.mark.parametrize(("leaver", "others"), [("a", "bc"), ("b", "ac")])
+@pytest.mark.parametrize(("leaver", "others"), variants([("a", "bc"), ("b", "ac")], in_ci=[("a", "bc")]))
 def test_jobs_are_found_during_a_handoff(leaver: str, others: str) -> None:
     script = cluster()
     calls = store_jobs(script, leaver)
@@ -209,7 +209,7 @@ def test_jobs_are_found_during_a_handoff(leaver: str, others: str) -> None:
     poll(script, others, calls, seconds=1)()
 
 
-@pytest.mark.parametrize("call", [FindJob, CancelJob])
+@pytest.mark.parametrize("call", variants([FindJob, CancelJob], in_ci=[FindJob]))
 def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Call]) -> None:
     script = cluster("abcd")
     remove_workers(script)
@@ -255,7 +255,7 @@ def test_jobs_are_found_during_a_full_restart(first: str, is_graceful: bool) -> 
     expect_prompt_refusals(script, "abc", seconds=0.5)
 
 
-@pytest.mark.parametrize("blocked", "ab")
+@pytest.mark.parametrize("blocked", variants("ab", in_ci=["a"]))
 def test_jobs_of_a_blocked_member_are_not_unknown(blocked: str) -> None:
     script = cluster()
     calls = store_jobs(script, blocked)
@@ -286,7 +286,9 @@ def test_blocked_member_leaves_only_the_jobs_in_doubt_that_it_may_have() -> None
     assert is_refused(script.call("c", FindJob(NO_JOB, "never")), Refusal.UNKNOWN_JOB)
 
 
-@pytest.mark.parametrize(("names", "journals"), [("a", True), ("ab", True), ("abc", True), ("abc", False)])
+@pytest.mark.parametrize(
+    ("names", "journals"), variants([("a", True), ("ab", True), ("abc", True), ("abc", False)], in_ci=[("a", True)])
+)
 def test_unknown_job_is_refused_promptly_during_a_reload(names: str, journals: bool) -> None:
     script = cluster(names, journals=journals)
     store_jobs(script, names[-1])
@@ -299,7 +301,7 @@ def test_unknown_job_is_refused_promptly_during_a_reload(names: str, journals: b
         expect_prompt_refusals(script, names, seconds=1.5)
 
 
-@pytest.mark.parametrize("end", [Script.stop, Script.kill])
+@pytest.mark.parametrize("end", variants([Script.stop, Script.kill], in_ci=[Script.stop]))
 def test_loss_outlives_a_restart_of_all_survivors(end: Callable[[Script, str], None]) -> None:
     script = cluster("ab", backups=0)
     job = lose_shard(script)

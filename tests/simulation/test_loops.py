@@ -45,6 +45,7 @@ def test_loops_violate_no_invariant(seed):
     simulate(seed)
 
 
+@pytest.mark.slow
 def test_jobs_start_afresh():
     assert simulate_fixed()["job started afresh"] > 10
 

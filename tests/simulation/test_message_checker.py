@@ -8,6 +8,7 @@ from tests.sim.coverage import exemptions_in
 from tests.sim.tasks import SimTask
 from tests.sim.trace import InvariantViolation
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.dispatch import unread
 from zhero._core.replication.log import ShardLog
 from zhero._model.codec.values import encode
@@ -87,7 +88,7 @@ def test_message_survives_on_a_backup_that_keeps_its_writes() -> None:
     assert not check_messages(cut_power_after_a_message("web-1", "web-2", "web-3", spares_backup=True))
 
 
-@pytest.mark.parametrize("spares_backup", [False, True])
+@pytest.mark.parametrize("spares_backup", variants([False, True], in_ci=[True]))
 def test_power_cut_does_not_explain_a_message_that_a_disk_has_kept(
     spares_backup: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ NAMES = ("a", "b", "c")
 WORK = SimTask(TaskSpec("work"), run_ms=(10, 10))
 
 
-@pytest.mark.parametrize("backups", [1, 2])
+@pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 @pytest.mark.parametrize(("primary", "first", "second"), variants(list(permutations(NAMES)), in_ci=[("a", "b", "c")]))
 def test_replicas_from_journals_are_counted_once(primary, first, second, backups):
     script = Script(*NAMES, tasks=[WORK], workers=0, limits=Limits(backups=backups))
@@ -40,8 +40,8 @@ def test_replicas_from_journals_are_counted_once(primary, first, second, backups
     assert {sum(reply().queues.values()) for reply in replies} == {len(jobs)}
 
 
-@pytest.mark.parametrize("delay_s", [0, 3600], ids=["own shard", "delayed shard"])
-@pytest.mark.parametrize("scan_count", [4, 1_000], ids=["several pages", "one page"])
+@pytest.mark.parametrize("delay_s", variants([0, 3600], in_ci=[3600]), ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("scan_count", variants([4, 1_000], in_ci=[1_000]), ids=["several pages", "one page"])
 def test_jobs_are_counted_once_while_a_shard_is_handed_off_in_parts(delay_s, scan_count, monkeypatch):
     for name in ("SCAN_COUNT", "QUICK_SCAN_COUNT"):
         monkeypatch.setattr(f"zhero._core.calls.listing.{name}", scan_count)

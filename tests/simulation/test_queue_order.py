@@ -8,6 +8,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
+from tests.support.seeds import variants
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.ids import JobId, child_key, keyed_id
 from zhero._model.schema.limits import Limits
@@ -49,7 +50,7 @@ def test_jobs_with_and_without_custom_ids_start_in_order(caller: str, worker: st
     script.finish()
 
 
-@pytest.mark.parametrize("remove", [Script.kill, Script.stop])
+@pytest.mark.parametrize("remove", variants([Script.kill, Script.stop], in_ci=[Script.kill]))
 def test_custom_id_starts_although_the_node_with_the_earlier_jobs_is_gone(remove: Callable[..., None]) -> None:
     script = Script("a", "b", tasks=[MAIL], workers=0)
     script.form_cluster("a", "b")
@@ -58,7 +59,7 @@ def test_custom_id_starts_although_the_node_with_the_earlier_jobs_is_gone(remove
     assert sorted(start_order(script, jobs, "a")) == [0, 1]
 
 
-@pytest.mark.parametrize("caller", "ab")
+@pytest.mark.parametrize("caller", variants("ab", in_ci=["a"]))
 def test_custom_id_does_not_wait_for_other_tasks_or_lower_priorities(caller: str) -> None:
     script = Script("a", "b", tasks=[MAIL, SMS], workers=0)
     script.form_cluster("a", "b")
@@ -67,7 +68,7 @@ def test_custom_id_does_not_wait_for_other_tasks_or_lower_priorities(caller: str
     assert {6, 7} <= {*start_order(script, jobs, "a")[:4]}
 
 
-@pytest.mark.parametrize("caller", "ab")
+@pytest.mark.parametrize("caller", variants("ab", in_ci=["a"]))
 def test_child_job_does_not_wait_for_the_backlog_of_its_task(caller: str) -> None:
     script = Script("a", "b", tasks=[MAIL], workers=0)
     script.form_cluster("a", "b")
@@ -77,7 +78,7 @@ def test_child_job_does_not_wait_for_the_backlog_of_its_task(caller: str) -> Non
 
 
 @pytest.mark.parametrize("limits", [(), (LimitSpec("mail()", 7),)], ids=["plain", "limited"])
-@pytest.mark.parametrize("killed", ["bc", "cb"])
+@pytest.mark.parametrize("killed", variants(["bc", "cb"], in_ci=["bc"]))
 def test_jobs_of_killed_workers_keep_their_order(killed: str, limits: tuple[LimitSpec, ...]) -> None:
     task = SimTask(TaskSpec("mail", limits=limits), run_ms=(3_000, 3_000))
     script = Script("a", "b", "c", tasks=[task], workers=0, limits=Limits(backups=0))
@@ -96,7 +97,7 @@ def test_jobs_of_killed_workers_keep_their_order(killed: str, limits: tuple[Limi
     script.finish()
 
 
-@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "stopped at once"])
+@pytest.mark.parametrize("is_killed", variants([True, False], in_ci=[True]), ids=["killed", "stopped at once"])
 def test_takeover_in_parts_keeps_strict_order(is_killed: bool) -> None:
     task = FailsOnce(TaskSpec("mail", limits=(LimitSpec("mail()", 1, in_order=True),)), run_ms=(10, 10))
     limits = Limits(at_once_count=0, chunk_bytes=5)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.values import TaskSpec
 
@@ -67,7 +68,7 @@ def test_cancelled_job_does_not_run_after_a_reload_of_the_smaller_side(quorum: i
 
 
 @with_and_without_quorum
-@pytest.mark.parametrize("after_s", [0, 4])
+@pytest.mark.parametrize("after_s", variants([0, 4], in_ci=[4]))
 def test_repeated_reloads_give_the_smaller_side_no_quorum(quorum: int, after_s: int) -> None:
     script = form("abmno", quorum)
     cut_off(script, HOST_A)

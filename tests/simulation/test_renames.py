@@ -10,6 +10,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.membership.renames import under_all_names
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
@@ -79,9 +80,9 @@ PERIODIC = {
 """Periodic tasks, with the time between the starts of two runs that take 3 s."""
 
 
-@pytest.mark.parametrize("phase_s", [1, 5], ids=["during a run", "between runs"])
+@pytest.mark.parametrize("phase_s", variants([1, 5], in_ci=[5]), ids=["during a run", "between runs"])
 @pytest.mark.parametrize("first", [pytest.param("a", marks=pytest.mark.release), "b"])
-@pytest.mark.parametrize("kind", PERIODIC)
+@pytest.mark.parametrize("kind", variants(PERIODIC, in_ci=["interval"]))
 def test_periodic_task_keeps_its_rhythm_through_deploy_and_rollback(kind: str, first: str, phase_s: int) -> None:
     spec, gap_s = PERIODIC[kind]
     rename = Rename(SimTask(spec, run_ms=(3_000, 3_000)))
@@ -109,7 +110,7 @@ def test_run_under_the_old_name_delays_the_next_run() -> None:
     assert rename.gaps_s() == [25 + PERIOD_S]
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop"])
+@pytest.mark.parametrize("fault", variants(["kill", "stop"], in_ci=["kill"]))
 def test_restart_with_the_new_code_continues_the_schedule(fault: str) -> None:
     rename = Rename(SimTask(TaskSpec("old", frequency_ms=50_000, run_on_start=True), run_ms=(10, 10)))
     script = rename.script
@@ -139,7 +140,7 @@ def test_stopped_schedule_stays_stopped_and_starts_by_either_name() -> None:
     assert len(script.runs) == count
 
 
-@pytest.mark.parametrize("first", ["a", "b"])
+@pytest.mark.parametrize("first", variants(["a", "b"], in_ci=["a"]))
 def test_both_names_share_a_limit_and_an_order_during_a_deploy(first: str) -> None:
     limit = LimitSpec("old()", running=1, in_order=True)
     old = SimTask(TaskSpec("old", limits=(limit,)), run_ms=(2_000, 2_000))
@@ -197,7 +198,7 @@ def schedules_and_missing(script: Script, name: str) -> tuple[list[str], list[st
     return [schedule.task for schedule in status.schedules], status.missing
 
 
-@pytest.mark.parametrize("last", ["a", "b"])
+@pytest.mark.parametrize("last", variants(["a", "b"], in_ci=["a"]))
 def test_schedule_runs_on_the_old_code_while_the_last_new_node_drains(last: str) -> None:
     old, busy = SimTask(TaskSpec("old", frequency_ms=2_000, fixed_rate=True)), SimTask(TaskSpec("busy"), (8_000, 8_000))
     new, other = replace(old, spec=replace(old.spec, name="new")), "b" if last == "a" else "a"
@@ -215,8 +216,8 @@ def test_schedule_runs_on_the_old_code_while_the_last_new_node_drains(last: str)
     assert schedules_and_missing(script, other) == (["old"], [])
 
 
-@pytest.mark.parametrize("method", ["rolling", "restart"])
-@pytest.mark.parametrize("kind", ["interval", "cron"])
+@pytest.mark.parametrize("method", variants(["rolling", "restart"], in_ci=["rolling"]))
+@pytest.mark.parametrize("kind", variants(["interval", "cron"], in_ci=["interval"]))
 def test_removed_periodic_task_leaves_no_run_and_stays_due(kind: str, method: str) -> None:
     spec = TaskSpec("old", frequency_ms=50_000) if kind == "interval" else TaskSpec("old", cron="50000 UTC")
     rename = Rename(SimTask(spec))
@@ -239,8 +240,8 @@ def test_removed_periodic_task_leaves_no_run_and_stays_due(kind: str, method: st
     assert len(script.runs) == count + 1
 
 
-@pytest.mark.parametrize("method", ["rolling", "restart"])
-@pytest.mark.parametrize("returns", [False, True], ids=["rollback", "rollback and deploy"])
+@pytest.mark.parametrize("method", variants(["rolling", "restart"], in_ci=["rolling"]))
+@pytest.mark.parametrize("returns", variants([False, True], in_ci=[True]), ids=["rollback", "rollback and deploy"])
 def test_order_holds_across_a_rollback(method: str, returns: bool) -> None:
     limit = LimitSpec("old()", running=1, in_order=True)
     old = SimTask(TaskSpec("old", limits=(limit,)), run_ms=(2_000, 2_000))
@@ -261,8 +262,8 @@ def test_order_holds_across_a_rollback(method: str, returns: bool) -> None:
     script.finish()
 
 
-@pytest.mark.parametrize("method", ["rolling", "restart"])
-@pytest.mark.parametrize("then", ["keep", "replace", "custom id"])
+@pytest.mark.parametrize("method", variants(["rolling", "restart"], in_ci=["rolling"]))
+@pytest.mark.parametrize("then", variants(["keep", "replace", "custom id"], in_ci=["keep"]))
 def test_old_code_finds_duplicates_under_the_new_name_after_a_rollback(then: str, method: str) -> None:
     key = "order" if then == "custom id" else ""
     rename = Rename(SimTask(TaskSpec("old", unique=None if key else UniqueRule(("k",), then=then))))
@@ -282,7 +283,7 @@ def test_old_code_finds_duplicates_under_the_new_name_after_a_rollback(then: str
     assert [decode(started.run.params)["value"] for started in script.runs] == [2 if then == "replace" else 1]
 
 
-@pytest.mark.parametrize("scope", ["any", "all"])
+@pytest.mark.parametrize("scope", variants(["any", "all"], in_ci=["any"]))
 def test_job_with_the_new_name_follows_pauses_of_the_old_code(scope: str) -> None:
     rename = Rename(SimTask(TaskSpec("old", scope)))
     script = rename.script

@@ -8,6 +8,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.requests import Leave
 from zhero._model.schema.values import TaskSpec
 from zhero._model.schema.versions import GENERATION
@@ -15,7 +16,7 @@ from zhero._model.schema.versions import GENERATION
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_epoch_fits_32_bits_after_a_million_graceful_restarts(names: str) -> None:
     script = Script(*names, tasks=[QUICK])
     script.form_cluster(*names)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import PROFILES, Limits, Profile
 from zhero._model.schema.payloads import NO_PARAMS
@@ -59,7 +60,7 @@ def expect_release(script: Script, job: JobId, observer: str) -> None:
     script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)
 
 
-@pytest.mark.parametrize("backups", [1, 2])
+@pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 def test_hold_ends_although_the_other_host_was_reloaded(backups: int) -> None:
     script, job = cluster_with_job(backups=backups)
     cut_power(script, "a")
@@ -71,7 +72,7 @@ def test_hold_ends_although_the_other_host_was_reloaded(backups: int) -> None:
     expect_release(script, job, "n")
 
 
-@pytest.mark.parametrize("suspicion_s", [4, 125])
+@pytest.mark.parametrize("suspicion_s", variants([4, 125], in_ci=[125]))
 def test_hold_ends_although_a_peer_left_before_the_takeover(monkeypatch: pytest.MonkeyPatch, suspicion_s: int) -> None:
     monkeypatch.setitem(PROFILES, "lan", Profile(suspicion_ms=1000 * suspicion_s))
     script, job = cluster_with_job()
@@ -140,8 +141,8 @@ def test_answer_does_not_count_if_the_peer_has_since_joined_the_primary() -> Non
     script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)
 
 
-@pytest.mark.parametrize("leaves_first", [False, True])
-@pytest.mark.parametrize("delay_s", [0, 15], ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("leaves_first", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("delay_s", variants([0, 15], in_ci=[15]), ids=["own shard", "delayed shard"])
 def test_hold_ends_without_backups_although_a_deploy_has_replaced_every_peer(delay_s, leaves_first) -> None:
     script = Script(*"abcd", tasks=[ONCE], workers=0, limits=Limits(backups=0))
     script.form_cluster("a", "b", "c")
@@ -163,7 +164,7 @@ def test_hold_ends_without_backups_although_a_deploy_has_replaced_every_peer(del
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although no peer has continued its shard", job)
 
 
-@pytest.mark.parametrize("delay_s", [0, 60], ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("delay_s", variants([0, 60], in_ci=[60]), ids=["own shard", "delayed shard"])
 def test_hold_ends_although_the_retired_successor_never_had_the_job(delay_s: int) -> None:
     script = Script(*"abcn", tasks=[ONCE, QUICK], workers=0)
     script.form_cluster("a", "b")

@@ -6,13 +6,16 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
+from tests.support.seeds import variants
 from zhero._model.schema.values import JobState, TaskSpec
 
 ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(90_000, 90_000))
 
 
-@pytest.mark.parametrize("primary_returns_first", [True, False], ids=["primary first", "worker first"])
+@pytest.mark.parametrize(
+    "primary_returns_first", variants([True, False], in_ci=[True]), ids=["primary first", "worker first"]
+)
 def test_unstarted_job_runs_once_its_primary_has_returned(primary_returns_first: bool) -> None:
     script = Script(*"abc", tasks=[ONCE, SLOW], workers=0)
     script.form_cluster(*"abc")

@@ -9,6 +9,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
+from tests.support.seeds import variants
 from zhero._core.replication.roles import BackupRole, Role
 from zhero._core.shard import lineage
 from zhero._model.schema.constraints import LimitSpec
@@ -78,7 +79,7 @@ def test_periodic_task_continues_if_its_schedule_is_restarted_during_a_run() -> 
     script.finish()
 
 
-@pytest.mark.parametrize("first", ["all", "quick"])
+@pytest.mark.parametrize("first", variants(["all", "quick"], in_ci=["all"]))
 def test_broadcasts_and_ordinary_jobs_share_a_single_worker_fairly(first: str) -> None:
     script = single_node(BROADCAST, QUICK)
     second = "quick" if first == "all" else "all"
@@ -206,7 +207,9 @@ def test_late_join_request_of_the_previous_process_does_not_stop_its_successor()
     script.expect(not successor.has_exited, "P6: a healthy node has stopped")
 
 
-@pytest.mark.parametrize("order", ["all at once", "worker restarts", "backup returns last"])
+@pytest.mark.parametrize(
+    "order", variants(["all at once", "worker restarts", "backup returns last"], in_ci=["all at once"])
+)
 def test_retry_recorded_by_an_older_copy_does_not_undo_a_checkpoint(order: str) -> None:
     """Small seeds 218 and 2306 with `--features steps`."""
     task = FailsOnce(TaskSpec("flaky"), run_ms=(1_000, 1_000))
@@ -331,7 +334,7 @@ def test_node_that_stops_during_a_takeover_reports_the_jobs_of_its_replica() -> 
     script.finish()
 
 
-@pytest.mark.parametrize("is_handed_off_first", [False, True])
+@pytest.mark.parametrize("is_handed_off_first", variants([False, True], in_ci=[True]))
 def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_handed_off_first: bool) -> None:
     limit = LimitSpec("hourly", starts=1, per_ms=3_600_000)
     task = SimTask(TaskSpec("hourly", limits=(limit,)), run_ms=(10, 10))
@@ -354,7 +357,7 @@ def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_hand
     script.finish()
 
 
-@pytest.mark.parametrize("starts", [1, 20])
+@pytest.mark.parametrize("starts", variants([1, 20], in_ci=[20]))
 def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None:
     task = SimTask(TaskSpec("rated", limits=(LimitSpec("rated()", starts=starts, per_ms=1_000),)), run_ms=(10, 10))
     script = Script(*"abc", tasks=[task], workers=0, limits=Limits(majority=True))
@@ -376,7 +379,7 @@ def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None
     script.expect({started.run.attempt for started in script.runs} == {1}, "P2: a returned job has used an attempt")
 
 
-@pytest.mark.parametrize("ending", ["resumes", "restarts", "operator"])
+@pytest.mark.parametrize("ending", variants(["resumes", "restarts", "operator"], in_ci=["resumes"]))
 def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(ending: str) -> None:
     task = FailsOnce(TaskSpec("once", once=True), run_ms=(15_000, 15_000))
     script = Script(*"abc", tasks=[task], workers=0)
@@ -399,7 +402,7 @@ def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(endi
     script.expect([started.run.attempt for started in script.runs] == [1, 2], "P2: an attempt is repeated", job)
 
 
-@pytest.mark.parametrize("names", ["ab", "ba"])
+@pytest.mark.parametrize("names", variants(["ab", "ba"], in_ci=["ab"]))
 def test_later_stop_or_start_of_a_task_wins_after_a_partition(names: str) -> None:
     first, second = names
     script = Script("a", "b", tasks=[PERIODIC, HOURLY])
@@ -417,7 +420,7 @@ def test_later_stop_or_start_of_a_task_wins_after_a_partition(names: str) -> Non
     assert (schedules["every"].stopped, schedules["hourly"].stopped) == (True, False)
 
 
-@pytest.mark.parametrize("drift_ppm", [10_000, -10_000])
+@pytest.mark.parametrize("drift_ppm", variants([10_000, -10_000], in_ci=[10_000]))
 def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension(drift_ppm: int) -> None:
     script = Script("a", "b", tasks=[QUICK])
     script.set_clock("a", drift_ppm=drift_ppm)  # It gains or loses 12 minutes in 20 hours.
@@ -434,7 +437,7 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension(drif
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
 
 
-@pytest.mark.parametrize("names", ["a", "ab"])
+@pytest.mark.parametrize("names", variants(["a", "ab"], in_ci=["ab"]))
 def test_confirmed_pause_survives_a_kill_of_all_nodes_with_slow_disks(names: str) -> None:
     script = Script(*names, tasks=[QUICK])
     script.form_cluster(*names)
@@ -450,7 +453,7 @@ def test_confirmed_pause_survives_a_kill_of_all_nodes_with_slow_disks(names: str
     script.expect(not script.runs_of(job), "P9: a confirmed pause was forgotten", job)
 
 
-@pytest.mark.parametrize("reserve", [0, 1_000_000], ids=["no free byte", "with a reserve"])
+@pytest.mark.parametrize("reserve", variants([0, 1_000_000], in_ci=[1_000_000]), ids=["no free byte", "with a reserve"])
 def test_rate_holds_when_a_node_is_killed_with_a_full_disk(reserve: int) -> None:
     paced = SimTask(TaskSpec("paced", limits=(LimitSpec("paced()", starts=1, per_ms=10_000),)), run_ms=(1, 1))
     script = Script("a", tasks=[paced])

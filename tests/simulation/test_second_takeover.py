@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.messages import ShardMoved
 from zhero._model.schema.values import TaskSpec
@@ -14,8 +15,8 @@ HOSTS = [("web-1", "web-2"), ("web-3", "web-4"), ("web-5", "web-6")]
 NAMES = [name for host in HOSTS for name in host]
 
 
-@pytest.mark.parametrize("run_ms", [250, 15_000], ids=["finished", "running"])
-@pytest.mark.parametrize("informed", [0, 1])
+@pytest.mark.parametrize("run_ms", variants([250, 15_000], in_ci=[15_000]), ids=["finished", "running"])
+@pytest.mark.parametrize("informed", variants([0, 1], in_ci=[1]))
 def test_job_runs_once_although_its_worker_has_followed_the_dead_successor(informed, run_ms):
     task = SimTask(TaskSpec("work"), run_ms=(run_ms, run_ms))
     script = Script(*NAMES, tasks=[task], journals=False, workers=2, per_host=2, limits=Limits(backups=2))

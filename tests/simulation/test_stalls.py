@@ -7,6 +7,7 @@ import pytest
 from tests.sim.processes.callers import SimLocalCaller
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.requests import AwaitResult, FindJob, JobList, WakeJob
 from zhero._model.schema.values import Status, TaskSpec
@@ -41,7 +42,7 @@ def resume(script: Script, names: str) -> None:
         script.node(name).loop.wake_up()
 
 
-@pytest.mark.parametrize("frozen", ["c", "cd"], ids=["alone", "with a sibling"])
+@pytest.mark.parametrize("frozen", variants(["c", "cd"], in_ci=["c"]), ids=["alone", "with a sibling"])
 def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: str) -> None:
     script = cluster("abcd", workers="c")
     job = script.enqueue("a", QUICK, delay_s=3_600)
@@ -63,7 +64,7 @@ def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: s
     script.finish()
 
 
-@pytest.mark.parametrize("primary", ["a", "c"], ids=["of another node", "of its own shard"])
+@pytest.mark.parametrize("primary", variants(["a", "c"], in_ci=["a"]), ids=["of another node", "of its own shard"])
 def test_frozen_worker_does_not_start_a_prefetched_job_that_was_cancelled(primary: str) -> None:
     script = cluster("abc", workers="c")
     executor = script.node("c").executor

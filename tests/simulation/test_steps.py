@@ -8,6 +8,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import ActionResult, Leave, WakeJob
 from zhero._model.schema.values import Run, RunReport, TaskSpec
@@ -46,8 +47,8 @@ def expect_continuation(script: Script, job: JobId) -> None:
     script.finish()
 
 
-@pytest.mark.parametrize("is_wake_first", [True, False], ids=["wake first", "fault first"])
-@pytest.mark.parametrize("fault", ["handoff", "takeover"])
+@pytest.mark.parametrize("is_wake_first", variants([True, False], in_ci=[True]), ids=["wake first", "fault first"])
+@pytest.mark.parametrize("fault", variants(["handoff", "takeover"], in_ci=["handoff"]))
 def test_wake_reaches_a_suspended_job_while_its_shard_moves(fault: str, is_wake_first: bool) -> None:
     script, job = suspended_job()
     answer = script.send("b", WakeJob(job, 1)) if is_wake_first else None
@@ -59,8 +60,10 @@ def test_wake_reaches_a_suspended_job_while_its_shard_moves(fault: str, is_wake_
     expect_continuation(script, job)
 
 
-@pytest.mark.parametrize("side", ["a", "b"])
-@pytest.mark.parametrize("during_merge", [False, True], ids=["before the merge", "during the merge"])
+@pytest.mark.parametrize("side", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize(
+    "during_merge", variants([False, True], in_ci=[True]), ids=["before the merge", "during the merge"]
+)
 def test_wake_and_record_survive_a_merge(side: str, during_merge: bool) -> None:
     script, job = suspended_job()
     script.cut("a", "b")

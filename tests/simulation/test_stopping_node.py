@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.failover.offers import Offers
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.requests import Leave
@@ -32,7 +33,7 @@ def stop_with_backlog(script, names, *, will_restart=False):
     return jobs
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_jobs_that_cannot_restart_wait_in_the_journal(names):
     script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)
     jobs = stop_with_backlog(script, names)
@@ -42,13 +43,13 @@ def test_jobs_that_cannot_restart_wait_in_the_journal(names):
     assert [[started.run.attempt for started in script.runs_of(job)] for job in jobs] == [[1], [1], [1]]
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_last_nodes_without_journals_run_every_job(names):
     script = Script(*names, tasks=TASKS, journals=False)
     assert all(map(script.has_succeeded, stop_with_backlog(script, names)))
 
 
-@pytest.mark.parametrize("task", [ONCE, EARLY_ACK], ids=lambda task: task.spec.name)
+@pytest.mark.parametrize("task", variants([ONCE, EARLY_ACK], in_ci=[ONCE]), ids=lambda task: task.spec.name)
 def test_prefetched_job_goes_to_the_next_node(task):
     script = Script("a", "b", tasks=TASKS, journals=False)
     script.set_workers("a", 0)
@@ -64,7 +65,7 @@ def test_prefetched_job_goes_to_the_next_node(task):
     assert [started.node for started in script.runs_of(job)] == ["a"]
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_servers_leave_their_ready_jobs_in_the_journal(names):
     script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)
     jobs = stop_with_backlog(script, names, will_restart=True)
@@ -74,13 +75,13 @@ def test_servers_leave_their_ready_jobs_in_the_journal(names):
     assert [[started.run.attempt for started in script.runs_of(job)] for job in jobs] == [[1], [1], [1]]
 
 
-@pytest.mark.parametrize("names", ["a", "abc"])
+@pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_last_servers_without_journals_run_every_job(names):
     script = Script(*names, tasks=TASKS, journals=False)
     assert all(map(script.has_succeeded, stop_with_backlog(script, names, will_restart=True)))
 
 
-@pytest.mark.parametrize("journals", [False, True])
+@pytest.mark.parametrize("journals", variants([False, True], in_ci=[True]))
 def test_node_whose_handoff_is_refused_stays_until_its_backup_has_the_last_result(journals, monkeypatch):
     monkeypatch.setattr(Offers, "_accept", lambda self, shard_id, *_, **__: self._refuse(shard_id))
     script = Script("a", "b", tasks=TASKS, workers=0, journals=journals)

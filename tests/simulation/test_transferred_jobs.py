@@ -9,6 +9,7 @@ import pytest
 from tests.sim.environment.disk import SimDisk
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._core.engine.ports.disk import DiskPort
 from zhero._core.journal import writer
 from zhero._core.shard import transferred
@@ -37,7 +38,7 @@ def transfer_after_a_takeover(count: int = 1) -> tuple[Script, list[JobId]]:
     return script, jobs
 
 
-@pytest.mark.parametrize("hours", [0, 48], ids=["with its result", "without its result"])
+@pytest.mark.parametrize("hours", variants([0, 48], in_ci=[48]), ids=["with its result", "without its result"])
 def test_transferred_job_stays_finished_when_an_older_copy_has_run_it(hours: int) -> None:
     script, [job] = transfer_after_a_takeover()
     script.set_workers("a", 1)
@@ -95,7 +96,7 @@ def test_job_that_a_killed_node_transfers_from_its_old_journal_stays_finished() 
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
-@pytest.mark.parametrize("has_finished", [False, True])
+@pytest.mark.parametrize("has_finished", variants([False, True], in_ci=[True]))
 def test_older_copy_does_not_run_a_job_that_the_owner_has_received(has_finished: bool) -> None:
     script = Script("owner", "a", "b", tasks=[QUICK], workers=0)
     script.form_cluster("owner")
@@ -132,7 +133,9 @@ def test_no_job_is_dropped_when_the_record_of_transfers_overflows(monkeypatch: p
     assert [len(script.runs_of(job)) for job in jobs] == [1] * 5
 
 
-@pytest.mark.parametrize("is_engine_wrong", [False, True], ids=["the disk has lost it", "the engine ignores it"])
+@pytest.mark.parametrize(
+    "is_engine_wrong", variants([False, True], in_ci=[True]), ids=["the disk has lost it", "the engine ignores it"]
+)
 def test_older_copy_explains_no_loss_while_the_delayed_shard_is_on_disk(is_engine_wrong, monkeypatch) -> None:
     def without_delayed(contents):
         return replace(contents, segments=[item for item in contents.segments if item.shard_id.name == "own"])
@@ -164,7 +167,7 @@ def damage_snapshots(script: Script, name: str, *, unreadable: JobId | None = No
     script.simulation.disk_history.record_loss(name, script.simulation.now_us)
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True], ids=["succeeded", "cancelled"])
+@pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]), ids=["succeeded", "cancelled"])
 def test_damaged_snapshot_holds_no_job_that_an_older_copy_has_finished(is_cancelled: bool, monkeypatch) -> None:
     monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)  # The transfer is in the snapshot.
     script, [job] = transfer_after_a_takeover()

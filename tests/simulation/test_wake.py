@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import ActionResult, CancelJob, Refused, WakeJob
 from zhero._model.schema.values import JobState, TaskSpec
@@ -28,7 +29,7 @@ def run_on(script: Script, name: str, job: JobId) -> None:
     script.finish()
 
 
-@pytest.mark.parametrize("fault", ["handoff", "takeover", "restart"])
+@pytest.mark.parametrize("fault", variants(["handoff", "takeover", "restart"], in_ci=["handoff"]))
 def test_woken_job_stays_due_at_its_next_primary(fault: str) -> None:
     script = Script("a", "b", tasks=[QUICK], workers=0)
     script.form_cluster("a", "b")
@@ -43,7 +44,7 @@ def test_woken_job_stays_due_at_its_next_primary(fault: str) -> None:
     run_on(script, "b", job)
 
 
-@pytest.mark.parametrize("side", ["a", "b"])
+@pytest.mark.parametrize("side", variants(["a", "b"], in_ci=["a"]))
 def test_merge_prefers_the_woken_copy(side: str) -> None:
     script = Script("a", "b", tasks=[QUICK], workers=0)
     script.form_cluster("a", "b")

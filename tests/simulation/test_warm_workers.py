@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
+from tests.support.seeds import variants
 from zhero._model.schema.values import TaskSpec
 
 BRIEF = SimTask(TaskSpec("brief", in_child=True), run_ms=(10, 10))
@@ -40,7 +41,7 @@ def test_node_that_stays_cold_does_not_get_all_jobs():
     assert len(nodes_that_run(cluster(), BRIEF)) > 1  # It may be unable to start a fork server.
 
 
-@pytest.mark.parametrize(("senders", "prefetched"), [("aacbac", 0), ("bbbbbb", 4)])
+@pytest.mark.parametrize(("senders", "prefetched"), variants([("aacbac", 0), ("bbbbbb", 4)], in_ci=[("aacbac", 0)]))
 def test_cold_nodes_get_the_jobs_for_which_the_warm_one_has_no_slot(senders, prefetched):
     script = cluster(warm="b")
     warm = script.node("b")

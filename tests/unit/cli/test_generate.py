@@ -50,6 +50,7 @@ def test_generated_task_sets_only_non_default_options(
     assert (spec.name, spec.scope, spec.frequency_ms) == ("say_hello", scope, frequency_ms)
 
 
+@pytest.mark.slow
 def test_generated_task_passes_its_generated_test(tmp_path: Path, capsys: Capture) -> None:
     assert main(["generate", "sayHello", "--scope", "all", "--frequency", "1s", "--dir", str(tmp_path / "tasks")]) == 0
     task, test = tmp_path / "tasks" / "say_hello.py", tmp_path / "tests" / "test_say_hello.py"

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task
 from zhero._model.schema.requests import FindJob, ReadMail
 from zhero._runtime.channel import channel_of
@@ -64,7 +65,7 @@ async def unfinished(node):
     return sorted(job.name for job in (await node.all_jobs()).values())
 
 
-@pytest.mark.parametrize("options", [{"replay": True}, {"workers": 1}])
+@pytest.mark.parametrize("options", variants([{"replay": True}, {"workers": 1}], in_ci=[{"replay": True}]))
 async def test_child_runs_once_and_returns_its_typed_result(options):
     async def run():
         assert await price.invoke(1) == await price.invoke(cents=1) == Price(1)
@@ -180,7 +181,7 @@ async def test_advance_includes_the_end_of_a_parent_with_many_children():
         assert ("job", "succeeded") in [(event.name, event.kind) for event in events]
 
 
-@pytest.mark.parametrize("result_ttl", [0, 60])
+@pytest.mark.parametrize("result_ttl", variants([0, 60], in_ci=[60]))
 async def test_cancelling_a_suspended_parent_cancels_its_descendants(result_ttl):
     async def run():
         await asyncio.gather(middle.invoke(), price.invoke(2, 100 * DAY))
@@ -241,7 +242,7 @@ def flaky_task(broken, **options):
     return convert, run
 
 
-@pytest.mark.parametrize("retried", ["parent", "children", "all"])
+@pytest.mark.parametrize("retried", variants(["parent", "children", "all"], in_ci=["parent"]))
 async def test_retry_repairs_the_failed_children_and_repeats_no_other(retried):
     convert, run = flaky_task(broken := {1, 2})
     async with TestNode([job_task(run, retries=0), convert]) as node:
@@ -286,7 +287,9 @@ async def test_retry_replaces_a_child_that_was_discarded():
     assert len({child for _, child in started}) == len(started) == 4
 
 
-@pytest.mark.parametrize(("options", "run_count"), [({}, 3), ({"delivery": "at_most_once"}, 1)])
+@pytest.mark.parametrize(
+    ("options", "run_count"), variants([({}, 3), ({"delivery": "at_most_once"}, 1)], in_ci=[({}, 3)])
+)
 async def test_automatic_retry_repeats_a_failed_child_unless_it_is_at_most_once(options, run_count):
     convert, run = flaky_task({1}, **options)
     async with TestNode([job_task(run, retries=2), convert]) as node:
@@ -297,7 +300,7 @@ async def test_automatic_retry_repeats_a_failed_child_unless_it_is_at_most_once(
     assert sorted(page for page, _ in started) == [0, *[1] * run_count, 2]
 
 
-@pytest.mark.parametrize("compensates", [False, True])
+@pytest.mark.parametrize("compensates", variants([False, True], in_ci=[True]))
 async def test_error_that_was_kept_while_a_sibling_ran_is_repaired_unless_a_step_has_followed(compensates):
     convert, _ = flaky_task(broken := {0})
 
@@ -340,7 +343,7 @@ async def test_error_that_the_parent_has_handled_is_replayed_until_a_retry_from_
             assert len(started) == count
 
 
-@pytest.mark.parametrize("how", ["continue", "rewind"])
+@pytest.mark.parametrize("how", variants(["continue", "rewind"], in_ci=["continue"]))
 async def test_child_is_cancelled_when_its_call_is_dropped(how):
     async def run():
         if zhero.current().attempt > 1:
@@ -395,7 +398,7 @@ async def test_export_has_the_outcome_that_a_paused_parent_has_not_taken(tmp_pat
         assert (await node.result(job.id, timeout=10), len(started)) == (7, 1)
 
 
-@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize("is_plain", variants([False, True], in_ci=[True]))
 async def test_short_waits_need_no_replay_and_no_slot(is_plain, monkeypatch):
     monkeypatch.setattr("zhero._api.steps.lingering.LINGER_MIN_S", 3.0)
 

@@ -305,6 +305,7 @@ async def test_job_fails_with_a_warning_first_when_its_record_is_full(caplog):
     assert caplog.text.count("has used half of the space") == 1
 
 
+@pytest.mark.release
 async def test_record_holds_7000_steps_of_100_bytes():
     @zhero.step(name="import_page")
     async def import_page(number):

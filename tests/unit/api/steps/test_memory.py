@@ -9,6 +9,7 @@ import pytest
 import zhero
 from tests.support import memory_app as app
 from tests.support.memory_app import approval, in_memory, quick, waits_in_memory
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task, recording_step, run_job
 from tests.support.waiting import until
 from zhero._runtime.executor import memory_waits
@@ -75,7 +76,7 @@ async def test_virtual_clock_ends_sleeps_timeouts_and_retry_delays_in_order():
     assert (await run_job(job), ended) == (1, ["try", "try", "retry", "receive", "sleep"])
 
 
-@pytest.mark.parametrize("cause", ["message", "cancellation", "step"])
+@pytest.mark.parametrize("cause", variants(["message", "cancellation", "step"], in_ci=["message"]))
 async def test_job_continues_only_with_a_slot(cause):
     calls, branches, go, release = [], [], asyncio.Event(), asyncio.Event()
 
@@ -169,7 +170,7 @@ async def test_timeout_that_is_set_during_the_wait_starts_after_it():
         assert [event.kind for event in await node.advance(DAY)] == ["timed_out"]
 
 
-@pytest.mark.parametrize("progress", [None, zhero.Progress(1, 2)])
+@pytest.mark.parametrize("progress", variants([None, zhero.Progress(1, 2)], in_ci=[None]))
 async def test_view_shows_the_wait_beside_the_progress(progress):
     @zhero.task(sensitive=("token",))
     async def confirm(token: str):
@@ -254,7 +255,7 @@ async def test_prefetched_jobs_return_in_order_at_the_bound():
     ],
     ids=lambda task: task.name,
 )
-@pytest.mark.parametrize("levels", [0, 2], ids=["other task", "own task"])
+@pytest.mark.parametrize("levels", variants([0, 2], in_ci=[2]), ids=["other task", "own task"])
 async def test_parents_beyond_the_bound_get_their_children(task, levels):
     async with TestNode([task, quick], workers=1):
         jobs = [await task.enqueue(levels) for _ in range(3)]
@@ -346,13 +347,16 @@ async def wait_with_a_timer():
 
 @pytest.mark.parametrize(
     ("wait", "after_s", "is_harmless"),
-    [
-        (approval.receive, DAY, True),
-        (wait_in_branches, DAY, True),
-        (wait_with_a_timer, DAY, False),
-        (lambda: in_memory(approval.receive()), DAY, False),
-        (lambda: in_memory(approval.receive()), 0, True),
-    ],
+    variants(
+        [
+            (approval.receive, DAY, True),
+            (wait_in_branches, DAY, True),
+            (wait_with_a_timer, DAY, False),
+            (lambda: in_memory(approval.receive()), DAY, False),
+            (lambda: in_memory(approval.receive()), 0, True),
+        ],
+        in_ci=[(approval.receive, DAY, True)],
+    ),
 )
 async def test_wait_is_harmless_if_nothing_else_runs_or_it_has_lasted(wait, after_s, is_harmless, monkeypatch):
     reported, add_wait = [], Reports.add_wait

@@ -8,6 +8,7 @@ from typing import Literal
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task, recording_step
 from tests.support.waiting import until
 from zhero._api.steps.messages import send_text
@@ -24,7 +25,7 @@ class Vote:
     voter: str
 
 
-@pytest.mark.parametrize("is_early", [True, False])
+@pytest.mark.parametrize("is_early", variants([True, False], in_ci=[True]))
 async def test_first_message_wins_whether_it_arrives_before_or_during_the_wait(is_early):
     async with TestNode([job_task(approval.receive)]) as node:
         job = await node.enqueue("job", run_in=10 * DAY if is_early else 0)
@@ -143,7 +144,7 @@ async def test_failed_job_keeps_its_message_for_a_retry():
         assert await handle.result(timeout=10)
 
 
-@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 async def test_duplicate_that_replaces_a_waiting_job_starts_it_afresh_at_its_own_time(then):
     @zhero.task(unique=zhero.Unique("order", then=then))
     async def refund(order, cents):
@@ -223,7 +224,7 @@ async def test_text_is_parsed_as_the_type_of_the_receiver_and_a_wrong_one_is_not
         assert await job.result(timeout=10) is False
 
 
-@pytest.mark.parametrize("remedy", ["send", "deploy"])
+@pytest.mark.parametrize("remedy", variants(["send", "deploy"], in_ci=["send"]))
 async def test_value_of_another_type_fails_the_job_until_it_is_replaced_or_fits(remedy):
     as_text = zhero.Message("approval", str)
 
@@ -249,15 +250,18 @@ async def test_value_of_another_type_fails_the_job_until_it_is_replaced_or_fits(
 
 @pytest.mark.parametrize(
     ("kind", "value", "key", "problem"),
-    [
-        (bool, "no", "", "expected bool, not str"),
-        (int | None, 1.5, "", "expected int or NoneType"),
-        (Literal["yes", "no"], "maybe", "", "expected one of 'yes', 'no'"),
-        (Vote, {"name": "ann"}, "", "value"),
-        (list, [object()], "", r"value\[0\]"),
-        (bytes, bytes(64 * 1024), "", "the limit is 65536"),
-        (bool, True, 1.5, "key 1.5"),
-    ],
+    variants(
+        [
+            (bool, "no", "", "expected bool, not str"),
+            (int | None, 1.5, "", "expected int or NoneType"),
+            (Literal["yes", "no"], "maybe", "", "expected one of 'yes', 'no'"),
+            (Vote, {"name": "ann"}, "", "value"),
+            (list, [object()], "", r"value\[0\]"),
+            (bytes, bytes(64 * 1024), "", "the limit is 65536"),
+            (bool, True, 1.5, "key 1.5"),
+        ],
+        in_ci=[(bool, "no", "", "expected bool, not str")],
+    ),
     ids=range(7),
 )
 async def test_invalid_message_is_refused_before_it_is_stored(kind, value, key, problem):
@@ -287,8 +291,8 @@ async def test_unread_message_of_a_cancelled_job_is_logged_and_its_successor_doe
     assert caplog.text.count("job ended with unread messages id=order messages=approval count=1") == 1
 
 
-@pytest.mark.parametrize("is_parallel", [False, True])
-@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("is_parallel", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("replay", variants([False, True], in_ci=[True]))
 async def test_second_receive_raises_and_names_the_remedy(is_parallel, replay):
     payments = []
     pay = recording_step(payments)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
 from zhero.testing import TestNode
 
@@ -28,7 +29,7 @@ def version(calls, stage, *, is_parallel=False):
     return job_task(lambda: asyncio.gather(*map(process, "ab")) if is_parallel else process("a"))
 
 
-@pytest.mark.parametrize("is_parallel", [False, True])
+@pytest.mark.parametrize("is_parallel", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize(
     ("stages", "is_reserved"),
     [

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task
 from zhero._api.steps.messages import send_text
 from zhero._api.steps.state import RunState
@@ -32,7 +33,7 @@ async def send_all(node, job, values):
     await node.advance()
 
 
-@pytest.mark.parametrize("replay", [False, True])
+@pytest.mark.parametrize("replay", variants([False, True], in_ci=[True]))
 async def test_messages_arrive_in_order_and_once(replay):
     async with TestNode([job_task(read_until_zero)], replay=replay) as node:
         job = await node.enqueue("job")
@@ -86,7 +87,7 @@ async def test_send_needs_one_call_and_the_queue_is_bounded(monkeypatch):
             await chat.send(job.id, 1)
 
 
-@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize("is_early", variants([False, True], in_ci=[True]))
 async def test_parallel_receivers_get_messages_in_their_order(is_early):
     async def run():
         return await asyncio.gather(*[chat.receive() for _ in range(3)])
@@ -189,7 +190,7 @@ async def test_continue_keeps_unread_messages_and_the_keys_of_read_ones():
         assert await job.result(10) == (1, 2, 3, 4, 5, 6)
 
 
-@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 async def test_job_that_can_give_way_has_no_queue(then):
     async with TestNode([rounds]):
         job = await rounds.options(unique=zhero.Unique("room", then=then)).enqueue()
@@ -280,7 +281,7 @@ async def test_wrong_arguments_raise_at_the_call():
         assert await job.result(10) == "checked"
 
 
-@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("is_queued", variants([False, True], in_ci=[True]))
 async def test_message_of_the_other_kind_arrives(is_queued):
     async with TestNode([job_task(zhero.Message("chat", int, queued=is_queued).receive)]) as node:
         job = await node.enqueue("job", run_in=5)

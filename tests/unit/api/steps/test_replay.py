@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
 from zhero.testing import TestNode
 
@@ -152,7 +153,7 @@ async def test_step_moves_to_another_module_only_with_its_name():
     assert sent == ["old", "old"]
 
 
-@pytest.mark.parametrize("method", ["invoke", "enqueue"])
+@pytest.mark.parametrize("method", variants(["invoke", "enqueue"], in_ci=["invoke"]))
 async def test_rollback_of_a_rename_repeats_no_call(method):
     calls = []
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task, recording_step, run_across_deploy, run_job
 from tests.support.waiting import until
 from zhero._api.steps import run
@@ -31,7 +32,7 @@ async def in_main(branch):
     await asyncio.wait([waiting])
 
 
-@pytest.mark.parametrize("combine", [in_gather, in_group, in_main])
+@pytest.mark.parametrize("combine", variants([in_gather, in_group, in_main], in_ci=[in_gather]))
 async def test_job_is_suspended_only_after_a_branch_has_finished_its_work_outside_steps(combine):
     calls = []
 
@@ -75,8 +76,8 @@ async def with_wait_for(awaitable):
     return await asyncio.wait_for(awaitable, 0.5)
 
 
-@pytest.mark.parametrize("limit", [with_timeout, with_wait_for])
-@pytest.mark.parametrize("kind", ["step", "sleep", "message"])
+@pytest.mark.parametrize("limit", variants([with_timeout, with_wait_for], in_ci=[with_timeout]))
+@pytest.mark.parametrize("kind", variants(["step", "sleep", "message"], in_ci=["step"]))
 async def test_timeout_of_asyncio_ends_a_call_in_every_run(limit, kind):
     calls = []
 

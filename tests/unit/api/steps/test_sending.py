@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task
 from zhero._model.schema.requests import SendMail
 from zhero._runtime.channel import channel_of
@@ -120,7 +121,7 @@ async def test_plain_message_is_refused_by_the_job_that_has_it_and_starts_the_ne
     assert got == [1, 3]
 
 
-@pytest.mark.parametrize("cancels", [True, False])
+@pytest.mark.parametrize("cancels", variants([True, False], in_ci=[True]))
 async def test_receive_that_loses_a_race_gives_its_message_back(cancels):
     other = zhero.Message("other", str, queued=True)
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
 from zhero._runtime.driver.driver import Driver
 from zhero.testing import TestNode, override_node
@@ -72,7 +73,7 @@ async def test_end_of_a_sleep_is_fixed_when_it_is_first_reached():
         assert [event.kind for event in await node.advance(DAY / 4)] == ["succeeded"]
 
 
-@pytest.mark.parametrize("name", ["", "trial"])
+@pytest.mark.parametrize("name", variants(["", "trial"], in_ci=["trial"]))
 async def test_sleep_keeps_its_end_if_its_duration_changes(name):
     async with TestNode([job_task(lambda: zhero.sleep(DAY, name=name))]) as node:
         await node.enqueue("job")
@@ -229,7 +230,7 @@ async def test_sleep_keeps_its_end_when_a_deploy_changes_its_duration(before, de
         await job.result(timeout=10)
 
 
-@pytest.mark.parametrize("branch_count", [0, 3])
+@pytest.mark.parametrize("branch_count", variants([0, 3], in_ci=[3]))
 async def test_sleep_with_jitter_is_slept_once(branch_count):
     jitter, note = random.Random(1), recording_step([])
 

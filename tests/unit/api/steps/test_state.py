@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, job_task
 from tests.support.waiting import until
 from zhero._api.steps import state
@@ -263,7 +264,7 @@ async def test_run_that_is_stopped_without_a_cancellation_does_not_clean_up():
     assert effects == ["reserved"]
 
 
-@pytest.mark.parametrize("in_group", [False, True])
+@pytest.mark.parametrize("in_group", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize("signal", [zhero.Retry(), zhero.Snooze(run_in=1), zhero.TooMany(run_in=1)], ids=repr)
 async def test_steps_of_finally_wait_for_the_run_that_follows_a_signal(signal, in_group):
     @zhero.step(key=())
@@ -311,7 +312,7 @@ async def test_plain_function_that_ends_its_block_without_an_error_cleans_up():
     assert await cancel(job, is_running=True) == ([1, -1], {})
 
 
-@pytest.mark.parametrize("change", ["step", "return"])
+@pytest.mark.parametrize("change", variants(["step", "return"], in_ci=["step"]))
 async def test_cleanup_job_that_does_not_reach_the_wait_fails_until_the_code_is_corrected(change):
     async def job():
         await note("reserved")

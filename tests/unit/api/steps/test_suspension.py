@@ -14,6 +14,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 
 import zhero
+from tests.support.seeds import variants
 from tests.support.steps import DAY, finished_after_days, job_task, recording_step, run_job
 from tests.support.waiting import until
 from zhero._api.steps import waits
@@ -70,7 +71,11 @@ async def in_tool_of_an_agent():
 
 
 @pytest.mark.parametrize(
-    "job", [in_anyio_group, in_tool_of_an_agent, in_anyio_thread, in_asgiref_thread, behind_anyio_limiter, in_generator]
+    "job",
+    variants(
+        [in_anyio_group, in_tool_of_an_agent, in_anyio_thread, in_asgiref_thread, behind_anyio_limiter, in_generator],
+        in_ci=[in_anyio_group],
+    ),
 )
 async def test_job_is_suspended_if_everything_is_understood(job):
     async with TestNode([job_task(job)]) as node:
@@ -233,7 +238,7 @@ async def test_timeout_keeps_its_deadline_across_waits_and_is_replayed(limit):
     assert calls == ["reminder"]
 
 
-@pytest.mark.parametrize(("sent_on", "expected"), [(1, True), (4, "expired")])
+@pytest.mark.parametrize(("sent_on", "expected"), variants([(1, True), (4, "expired")], in_ci=[(1, True)]))
 async def test_job_that_resumes_late_gets_only_a_timely_message(sent_on, expected):
     async def job():
         with anyio.move_on_after(3 * DAY):
@@ -271,7 +276,7 @@ async def test_timeout_that_the_task_postpones_keeps_its_new_deadline():
         assert await finished_after_days(node, 5) == 3
 
 
-@pytest.mark.parametrize(("is_shared", "days"), [(True, 3), (False, 6)])
+@pytest.mark.parametrize(("is_shared", "days"), variants([(True, 3), (False, 6)], in_ci=[(True, 3)]))
 async def test_timeouts_in_a_loop_can_share_a_deadline(is_shared, days):
     async def job():
         end = asyncio.get_running_loop().time() + 3 * DAY
@@ -362,7 +367,7 @@ def after_a_block():
         time.sleep(0)
 
 
-@pytest.mark.parametrize("is_branch", [False, True])
+@pytest.mark.parametrize("is_branch", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize(
     ("function", "is_suspended"),
     [
@@ -448,7 +453,12 @@ def after_a_pool():
     approval.receive_sync()
 
 
-@pytest.mark.parametrize(("function", "obstacle"), [(with_timer, "threading.Timer"), (after_a_pool, "several threads")])
+@pytest.mark.parametrize(
+    ("function", "obstacle"),
+    variants(
+        [(with_timer, "threading.Timer"), (after_a_pool, "several threads")], in_ci=[(with_timer, "threading.Timer")]
+    ),
+)
 async def test_plain_function_with_other_threads_waits_in_memory(function, obstacle):
     job = zhero.task(name="job")(lambda: function())
     async with TestNode([job]) as node:

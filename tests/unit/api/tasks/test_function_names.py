@@ -14,6 +14,7 @@ import pytest
 
 import zhero
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._api.tasks.function_names import function_name
 from zhero._api.tasks.template import definition_of
 from zhero._model.schema.definitions import CLAIMS_NAME, Definition
@@ -344,7 +345,7 @@ async def test_objects_with_their_own_names_run_their_own_jobs() -> None:
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("is_other_file", [True, False])
+@pytest.mark.parametrize("is_other_file", variants([True, False], in_ci=[True]))
 async def test_shorter_module_name_is_another_function_if_it_is_another_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_other_file: bool
 ) -> None:
@@ -362,7 +363,10 @@ async def test_shorter_module_name_is_another_function_if_it_is_another_file(
                 await (await other.enqueue()).result()
 
 
-@pytest.mark.parametrize("stored", ["zhero._api.node.node:run_action", "zhero.elsewhere:renamed"])
+@pytest.mark.parametrize(
+    "stored",
+    variants(["zhero._api.node.node:run_action", "zhero.elsewhere:renamed"], in_ci=["zhero._api.node.node:run_action"]),
+)
 def test_built_in_task_recognizes_jobs_from_any_layout_of_the_package(stored: str) -> None:
     own = definition_of(zhero.Node(tasks=[]).tasks["runAction"]).code
     job = Definition(stored, "other.py", "other code")

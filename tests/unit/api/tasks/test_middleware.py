@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.seeds import variants
 from zhero.testing import TestNode
 
 SEEN: list[str] = []
@@ -132,7 +133,7 @@ ENQUEUE_METHODS = {
 }
 
 
-@pytest.mark.parametrize("method", ENQUEUE_METHODS)
+@pytest.mark.parametrize("method", variants(ENQUEUE_METHODS, in_ci=["enqueue"]))
 def test_headers_set_when_enqueuing_are_available_to_the_running_job(method: str) -> None:
     async def main() -> None:
         async with TestNode([traced], middleware=[outer, Traced("node")]) as node:
@@ -204,7 +205,12 @@ def test_job_enqueued_from_synchronous_code_sees_the_context_variables_of_the_ca
         node.stop()
 
 
-@pytest.mark.parametrize(("value", "message"), [(7, "header 'trace'=7: names and"), ("x" * 4092, "4097 bytes")])
+@pytest.mark.parametrize(
+    ("value", "message"),
+    variants(
+        [(7, "header 'trace'=7: names and"), ("x" * 4092, "4097 bytes")], in_ci=[(7, "header 'trace'=7: names and")]
+    ),
+)
 def test_invalid_headers_are_rejected_before_enqueueing(value: Any, message: str) -> None:
     class Wrong(zhero.Middleware):
         @contextmanager

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.conversations import FAILURE, Node
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.engine.recovery import rebuild_shard
 from zhero._model.codec import frames
 from zhero._model.schema.effects import Persist
@@ -183,7 +184,7 @@ def test_damaged_journal_keeps_only_the_appends_before_the_gap() -> None:
 
 
 @pytest.mark.parametrize("kinds", [(JOB_SLEEPING, JOB_WAITING), (JOB_WAITING, JOB_SLEEPING)])
-@pytest.mark.parametrize("owner", ["a", "b"])
+@pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_merge_keeps_one_record_with_its_suspension(owner: str, kinds: tuple[str, str]) -> None:
     cluster = form_cluster(*sorted("ab", key=owner.__ne__), run_duration_ms=HOUR_MS)
     _, (job,) = start_jobs(cluster)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.shard import queue
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.requests import CancelJob, GetStats, Stats
@@ -13,8 +14,10 @@ from zhero._model.schema.values import TaskSpec
 LIMITED = TaskSpec("limited", limits=(LimitSpec("limited()", 2),))
 
 
-@pytest.mark.parametrize("exact_max_count", [0, 10_000])
-@pytest.mark.parametrize(("task", "expected"), [("t", [6, 0, 0]), ("limited", [2, 0, 4])])
+@pytest.mark.parametrize("exact_max_count", variants([0, 10_000], in_ci=[10_000]))
+@pytest.mark.parametrize(
+    ("task", "expected"), variants([("t", [6, 0, 0]), ("limited", [2, 0, 4])], in_ci=[("t", [6, 0, 0])])
+)
 def test_backlog_counts_only_jobs_that_could_start(
     task: str, expected: list[int], exact_max_count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, T, form_cluster
 from tests.support.erasures import ACME, ACME_2, HOUR_MS, erase, put, shards, stored
+from tests.support.seeds import variants
 from zhero._core.calls.cluster_calls import REMOVAL_MS
 from zhero._core.shard import store
 from zhero._model.codec.values import encode
@@ -136,8 +137,8 @@ def test_node_that_returns_from_a_partition_stops_its_runs():
     assert not b.engine._parts.worker.assignments.in_flight
 
 
-@pytest.mark.parametrize("owner", ["a", "b"])
-@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 def test_later_call_that_replaces_an_erased_job_in_a_partition_stays(then, owner):
     cluster = form_cluster(*sorted("ab", key=lambda name: name != owner))
     a, b = cluster.peers["a"], cluster.peers["b"]
@@ -164,7 +165,7 @@ def test_later_call_that_replaces_an_erased_job_in_a_partition_stays(then, owner
     assert not stored(cluster)
 
 
-@pytest.mark.parametrize("directory", [1, 2])
+@pytest.mark.parametrize("directory", variants([1, 2], in_ci=[2]))
 def test_former_member_is_named_until_its_directory_has_removed_its_journal(directory):
     cluster = form_cluster("a", "b", disks=True)
     a, b = cluster.peers.values()

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from tests.support.erasures import ACME, ACME_2, HOUR_MS, erase, put, shards, stored
+from tests.support.seeds import variants
 from zhero._core.membership.overrides import Overrides
 from zhero._core.shard.schedule_rules import new_record
 from zhero._model.codec.dynamic_schedules import request_call
@@ -52,7 +53,7 @@ def change(peer: Peer, action, name: str) -> None:
 
 
 @with_any_clock
-@pytest.mark.parametrize("owner", ["a", "b"])
+@pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_cut_off_node_loses_only_its_earlier_jobs(offset_ms, owner):
     cluster, a, b = pair(offset_ms, owner)
     split(cluster)
@@ -75,7 +76,7 @@ def test_answering_members_lose_every_earlier_job(offset_ms):
     assert stored(cluster) == {*later}
 
 
-@pytest.mark.parametrize("outage_ms", [500, 4_000])
+@pytest.mark.parametrize("outage_ms", variants([500, 4_000], in_ci=[4_000]))
 def test_delayed_messages_do_not_move_the_erasure(outage_ms):
     cluster, a, b = pair(0)
     b.run_duration_ms = a.run_duration_ms = HOUR_MS
@@ -89,7 +90,7 @@ def test_delayed_messages_do_not_move_the_erasure(outage_ms):
 
 
 @with_any_clock
-@pytest.mark.parametrize("has_journal", [True, False])
+@pytest.mark.parametrize("has_journal", variants([True, False], in_ci=[True]))
 def test_inbox_of_an_absent_host_loses_only_its_earlier_jobs(tmp_path, offset_ms, has_journal):
     cluster, a, b = pair(offset_ms)
     inbox = Inbox(tmp_path)
@@ -138,7 +139,7 @@ def test_erasure_applies_after_one_that_a_fast_clock_has_numbered():
     assert erase(a).count == 1
 
 
-@pytest.mark.parametrize("behind_ms", [5_000, 120_000, 48 * HOUR_MS])
+@pytest.mark.parametrize("behind_ms", variants([5_000, 120_000, 48 * HOUR_MS], in_ci=[5_000]))
 def test_later_outbox_row_stays_although_its_writer_has_a_slow_clock(behind_ms):
     cluster = form_cluster("a")
     erase(a := cluster.peers["a"])
@@ -149,8 +150,8 @@ def test_later_outbox_row_stays_although_its_writer_has_a_slow_clock(behind_ms):
 
 
 @with_any_clock
-@pytest.mark.parametrize("owner", ["a", "b"])
-@pytest.mark.parametrize("by_id", [True, False])
+@pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
+@pytest.mark.parametrize("by_id", variants([True, False], in_ci=[True]))
 def test_later_arguments_of_a_unique_job_stay(offset_ms, owner, by_id):
     cluster, a, b = pair(offset_ms, owner)
 
@@ -176,7 +177,7 @@ def test_later_arguments_of_a_unique_job_stay(offset_ms, owner, by_id):
 
 
 @with_any_clock
-@pytest.mark.parametrize("owner", ["a", "b"])
+@pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_cut_off_node_loses_only_its_earlier_schedules(offset_ms, owner):
     cluster, a, b = pair(offset_ms, owner)
     split(cluster)

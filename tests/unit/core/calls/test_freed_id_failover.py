@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
+from tests.support.seeds import variants
 from zhero._model.rules.merged_enqueues import not_accepted
 from zhero._model.schema.ids import keyed_id, next_keyed_id
 from zhero._model.schema.limits import Limits
@@ -54,7 +55,7 @@ def run_count(cluster: Cluster) -> int:
     return len(cluster.runs_of([FIRST, next_keyed_id(FIRST)]))
 
 
-@pytest.mark.parametrize("kind", ["single", "merged", "stored"])
+@pytest.mark.parametrize("kind", variants(["single", "merged", "stored"], in_ci=["single"]))
 def test_call_after_a_cancellation_creates_its_job(kind: str):
     cluster, owner, caller, _ = form()
     caller.ask_and_wait(LATER)
@@ -83,8 +84,8 @@ def test_call_that_a_client_repeats_on_another_member_does_not_revive_its_cancel
     assert other.ask_and_wait(replace(LATER, first_sent_at_ms=sent_at_ms)) == not_accepted(FIRST)
 
 
-@pytest.mark.parametrize("result_ttl_ms", [0, 60_000])
-@pytest.mark.parametrize("cancel_count", [1, 2])
+@pytest.mark.parametrize("result_ttl_ms", variants([0, 60_000], in_ci=[60_000]))
+@pytest.mark.parametrize("cancel_count", variants([1, 2], in_ci=[2]))
 def test_id_is_free_while_the_results_of_a_large_shard_are_still_merged(result_ttl_ms: int, cancel_count: int):
     spec = replace(T, name="u", result_ttl_ms=result_ttl_ms)
     cluster = form_cluster("a", "b", specs=(spec,), limits=Limits(at_once_count=2, chunk_bytes=100))

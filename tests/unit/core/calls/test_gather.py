@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.engine_cluster import Cluster, form_cluster
+from tests.support.seeds import variants
 from zhero._model.codec.for_engine import CODEC
 from zhero._model.schema.exports import BeginExport
 from zhero._model.schema.requests import (
@@ -85,7 +86,7 @@ def test_status_lists_a_cron_run_as_late_only_after_the_next_time_has_passed() -
         ]
 
 
-@pytest.mark.parametrize("is_recovery_node", [True, False])
+@pytest.mark.parametrize("is_recovery_node", variants([True, False], in_ci=[True]))
 def test_returning_copy_of_a_shard_is_not_counted_again(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", "b", "c", slots=0, disks=True)
     asking, killed = cluster.peers["a"], cluster.peers["b"]

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.replication import unreplicated
 from zhero._model.rules.merged_enqueues import merge_calls
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
@@ -77,7 +78,7 @@ def recover_journal(cluster: Cluster, name: str, seed: str) -> None:
     recovery.running = False
 
 
-@pytest.mark.parametrize(("name", "task", "delay_ms"), LOCAL_CALLS)
+@pytest.mark.parametrize(("name", "task", "delay_ms"), variants(LOCAL_CALLS, in_ci=[("a", "t", 0)]))
 def test_job_is_accepted_while_the_others_are_suspended_and_starts_after_replication(name, task, delay_ms):
     cluster = shared_cluster()
     peer = alone(cluster, name)
@@ -111,7 +112,7 @@ def started(cluster: Cluster, jobs: list) -> list:
     return [item.run.job for item in cluster.runs_of(jobs)]
 
 
-@pytest.mark.parametrize("asker", "ab")
+@pytest.mark.parametrize("asker", variants("ab", in_ci=["a"]))
 def test_call_finds_a_job_that_is_still_in_the_intake(asker):
     cluster = shared_cluster()
     cluster.peers["a"].ask_and_wait(PauseJobs("t"))
@@ -131,7 +132,7 @@ def test_single_jobs_share_a_log_entry_and_keep_their_order():
     assert sorted(started(cluster, jobs)) == jobs
 
 
-@pytest.mark.parametrize("names", ["a", "ab"])
+@pytest.mark.parametrize("names", variants(["a", "ab"], in_ci=["ab"]))
 def test_restart_recovers_the_jobs_that_only_the_intake_has(names):
     cluster = shared_cluster(names)
     jobs = accept_unread(cluster.peers["a"])
@@ -191,7 +192,7 @@ def test_member_with_another_disk_receives_no_entry_of_the_intake():
     assert sorted(started(cluster, jobs)) == jobs
 
 
-@pytest.mark.parametrize("reads_intake", [False, True])
+@pytest.mark.parametrize("reads_intake", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize("limits", [Limits(jobs_max=200), Limits(jobs_max_bytes=2_000)])
 def test_queue_is_full_after_as_many_jobs_as_without_the_intake(limits, reads_intake):
     counts = []
@@ -209,7 +210,15 @@ def test_queue_is_full_after_as_many_jobs_as_without_the_intake(limits, reads_in
 
 @pytest.mark.parametrize(
     "options",
-    [{"priority": 5}, {"queue": "mail"}, {"expires_ms": 60_000, "delay_ms": 50_000}, {"carried": (("trace", "1"),)}],
+    variants(
+        [
+            {"priority": 5},
+            {"queue": "mail"},
+            {"expires_ms": 60_000, "delay_ms": 50_000},
+            {"carried": (("trace", "1"),)},
+        ],
+        in_ci=[{"priority": 5}],
+    ),
 )
 def test_job_gets_the_header_that_the_engine_would_give_it(options):
     headers = []
@@ -222,7 +231,10 @@ def test_job_gets_the_header_that_the_engine_would_give_it(options):
     assert headers[0] == headers[1]
 
 
-@pytest.mark.parametrize("options", [{"priority": 101}, {"queue": "*"}, {"delay_ms": -1}, {"task": "unknown"}])
+@pytest.mark.parametrize(
+    "options",
+    variants([{"priority": 101}, {"queue": "*"}, {"delay_ms": -1}, {"task": "unknown"}], in_ci=[{"priority": 101}]),
+)
 def test_invalid_call_is_refused(options):
     cluster = shared_cluster()
     assert not is_accepted(cluster.peers["b"], **options)
@@ -230,17 +242,20 @@ def test_invalid_call_is_refused(options):
     assert not cluster.peers["b"].disk.intakes
 
 
-@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize("name", variants("ab", in_ci=["a"]))
 @pytest.mark.parametrize(
     "call",
-    [
-        {"task": "unique"},
-        {"task": "ordered"},
-        {"task": "limited"},
-        {"keyed": True},
-        {"unique": UniqueRule()},
-        {"is_resent": True},
-    ],
+    variants(
+        [
+            {"task": "unique"},
+            {"task": "ordered"},
+            {"task": "limited"},
+            {"keyed": True},
+            {"unique": UniqueRule()},
+            {"is_resent": True},
+        ],
+        in_ci=[{"task": "unique"}],
+    ),
 )
 def test_call_that_depends_on_other_calls_waits_for_the_owner_and_its_replica(name, call):
     cluster = shared_cluster()
@@ -251,7 +266,9 @@ def test_call_that_depends_on_other_calls_waits_for_the_owner_and_its_replica(na
     assert isinstance(peer.answer, Accepted)
 
 
-@pytest.mark.parametrize("directory_ids", [{"c": 2}, {"c": 0}, {"b": 0}, {"a": 0, "b": 0, "c": 0}])
+@pytest.mark.parametrize(
+    "directory_ids", variants([{"c": 2}, {"c": 0}, {"b": 0}, {"a": 0, "b": 0, "c": 0}], in_ci=[{"c": 2}])
+)
 def test_job_waits_for_a_replica_unless_every_member_shares_the_directory(directory_ids):
     assert not is_accepted(alone(shared_cluster("abc", **directory_ids), "b"))
 
@@ -293,7 +310,7 @@ def test_unreplicated_jobs_are_bounded(monkeypatch, bound):
         cluster.run(200)
 
 
-@pytest.mark.parametrize(("name", "task", "delay_ms"), LOCAL_CALLS)
+@pytest.mark.parametrize(("name", "task", "delay_ms"), variants(LOCAL_CALLS, in_ci=[("a", "t", 0)]))
 def test_jobs_that_are_only_in_a_killed_nodes_journal_run_once_and_in_order(name, task, delay_ms):
     cluster = shared_cluster()
     other = "a" if name == "b" else "b"
@@ -338,7 +355,7 @@ def stored_puts(cluster: Cluster) -> list[Put]:
     return [entry for message in cluster.sent(AppendEntries) for entry in message.entries if isinstance(entry, Put)]
 
 
-@pytest.mark.parametrize("ending", ["take", "restart"])
+@pytest.mark.parametrize("ending", variants(["take", "restart"], in_ci=["take"]))
 def test_merged_calls_keep_their_own_carried_headers(ending):
     cluster = shared_cluster("a")
     peer, carried = cluster.peers["a"], [(("trace", text),) for text in "abc"]
@@ -355,7 +372,9 @@ def test_merged_calls_keep_their_own_carried_headers(ending):
     assert [item.run.header.carried for item in cluster.started_runs] == carried
 
 
-@pytest.mark.parametrize(("version", "sizes"), [("0.6.0", [2, 1]), ("0.5.0", [1, 1, 1])])
+@pytest.mark.parametrize(
+    ("version", "sizes"), variants([("0.6.0", [2, 1]), ("0.5.0", [1, 1, 1])], in_ci=[("0.6.0", [2, 1])])
+)
 def test_records_with_their_own_headers_and_deadlines_share_an_entry(version, sizes):
     cluster = shared_cluster("a")
     backup = cluster.start("b", "a", has_disk=True, slots=0, version=version)
@@ -375,7 +394,7 @@ def test_records_with_their_own_headers_and_deadlines_share_an_entry(version, si
     assert [(it.carried, it.expires_ms) for put in puts for it in put.headers()] == [*options, options[0]]
 
 
-@pytest.mark.parametrize("task", ["t", "limited"])
+@pytest.mark.parametrize("task", variants(["t", "limited"], in_ci=["t"]))
 def test_delayed_job_can_be_cancelled_from_any_node(task):
     cluster = shared_cluster()
     (job,) = cluster.peers["b"].put(task, 1, 2_000)
@@ -406,7 +425,7 @@ def test_limit_holds_for_the_jobs_of_all_members():
     assert (most, cluster.peers["b"].outcomes(jobs)) == (1, {"succeeded": len(jobs)})
 
 
-@pytest.mark.parametrize("delay_ms", [0, 300])
+@pytest.mark.parametrize("delay_ms", variants([0, 300], in_ci=[300]))
 def test_limited_job_goes_straight_to_the_owner(delay_ms):
     cluster = shared_cluster()
     a, b = cluster.peers.values()
@@ -461,7 +480,7 @@ def test_limited_job_times_out_while_the_owner_is_suspended():
     assert peer.answer.reason is Refusal.NOT_ACCEPTED
 
 
-@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize("name", variants("ab", in_ci=["a"]))
 def test_job_is_counted_once_during_its_transfer(name):
     cluster = shared_cluster()
     cluster.peers["a"].ask_and_wait(PauseJobs("t"))
@@ -479,9 +498,9 @@ def test_job_is_counted_once_during_its_transfer(name):
     assert len(cluster.peers["a"].engine.status.shards.delayed.shard) == 3
 
 
-@pytest.mark.parametrize("names", ["ab", "abc"])
-@pytest.mark.parametrize("stall_ms", [0, 900])
-@pytest.mark.parametrize("wait_ms", range(0, 12, 2))
+@pytest.mark.parametrize("names", variants(["ab", "abc"], in_ci=["abc"]))
+@pytest.mark.parametrize("stall_ms", variants([0, 900], in_ci=[900]))
+@pytest.mark.parametrize("wait_ms", variants(range(0, 12, 2), in_ci=[0]))
 def test_cancellation_follows_its_job_to_the_owner_at_once(names, stall_ms, wait_ms):
     cluster = shared_cluster(names)
     a, b = cluster.peers["a"], cluster.peers["b"]
@@ -495,7 +514,7 @@ def test_cancellation_follows_its_job_to_the_owner_at_once(names, stall_ms, wait
     assert (b.answer, cluster.runs_of([job])) == (ActionResult(True), [])
 
 
-@pytest.mark.parametrize("names", ["a", "ab"])
+@pytest.mark.parametrize("names", variants(["a", "ab"], in_ci=["ab"]))
 @pytest.mark.parametrize("query", [ListJobs(), CountJobs(), GetStatus(), BeginExport(1)])
 def test_answers_name_a_dead_node_until_its_journal_is_recovered(names, query):
     peer = shared_cluster(names).peers["a"]
@@ -504,7 +523,7 @@ def test_answers_name_a_dead_node_until_its_journal_is_recovered(names, query):
         assert peer.ask_and_wait(query).unreachable == unrecovered
 
 
-@pytest.mark.parametrize("task", ["t", "limited"])
+@pytest.mark.parametrize("task", variants(["t", "limited"], in_ci=["t"]))
 @pytest.mark.parametrize("directory_ids", [(0, 1), (1, 0)])
 def test_repeated_call_adds_no_job_although_the_node_would_now_choose_the_other_shard(task, directory_ids):
     cluster = shared_cluster()

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.requests import AwaitResult, CancelJob, JobResult, Leave, RetryFailedJob
 from zhero._model.schema.values import SUCCEEDED, Disposition, Failure, Outcome, Status
 
@@ -17,8 +18,8 @@ def block_journal(cluster):
     cluster.peers["a"].can_write = False
 
 
-@pytest.mark.parametrize("block", [block_backup, block_journal])
-@pytest.mark.parametrize("delay_ms", [0, 100], ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("block", variants([block_backup, block_journal], in_ci=[block_backup]))
+@pytest.mark.parametrize("delay_ms", variants([0, 100], in_ci=[100]), ids=["own shard", "delayed shard"])
 @pytest.mark.parametrize("ending", [(Disposition.DONE, SUCCEEDED), (Disposition.DEAD, FAILED)], ids=["done", "failed"])
 def test_committed_result_does_not_wait_for_later_entries(block, delay_ms, ending):
     cluster = form_cluster("a", "b", disks=True)
@@ -35,8 +36,8 @@ def test_committed_result_does_not_wait_for_later_entries(block, delay_ms, endin
     assert primary.replies.get(primary.ask(AwaitResult(job))) == result
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["handoff", "takeover"])
-@pytest.mark.parametrize("delay_ms", [0, 100], ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("is_killed", variants([False, True], in_ci=[True]), ids=["handoff", "takeover"])
+@pytest.mark.parametrize("delay_ms", variants([0, 100], in_ci=[100]), ids=["own shard", "delayed shard"])
 def test_moved_result_does_not_wait_for_later_entries(is_killed, delay_ms):
     cluster = form_cluster("a", "b", "c")
     source, *others = cluster.peers.values()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import CountJobs, JobCounts, JobList, Leave, ListJobs
 
@@ -19,8 +20,8 @@ def die(cluster: Cluster, peer: Peer) -> None:
     cluster.kill(peer.name)
 
 
-@pytest.mark.parametrize("remove", [leave, die])
-@pytest.mark.parametrize("delay_ms", [0, 60_000])
+@pytest.mark.parametrize("remove", variants([leave, die], in_ci=[leave]))
+@pytest.mark.parametrize("delay_ms", variants([0, 60_000], in_ci=[60_000]))
 def test_job_list_contains_no_duplicates_during_a_failover(
     remove: Callable[[Cluster, Peer], None], delay_ms: int
 ) -> None:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from tests.support.unique_jobs import params
 from zhero._model.rules.merged_enqueues import answers_by_job, merge_calls, not_accepted
 from zhero._model.schema.constraints import UniqueRule
@@ -150,7 +150,7 @@ def test_refusal_by_a_second_owner_is_reported_as_uncertain_for_that_job_only() 
     assert answers_of(cluster, caller, ref, calls) == [Accepted([JobId(1)]), not_accepted(JobId(2))]
 
 
-@pytest.mark.parametrize("after_ms", range(4))
+@pytest.mark.parametrize("after_ms", variants(range(4), in_ci=[0]))
 def test_merged_call_reaches_the_successor_of_a_leaving_owner(after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     cluster.peers["a"].ask(Leave(5_000))

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster
 from tests.support.pods import backups_of
+from tests.support.seeds import variants
 from zhero._model.schema.requests import AwaitResult, CancelJob, JobResult, Leave
 
 
@@ -35,7 +36,7 @@ def test_result_is_found_if_the_successor_is_asked_before_the_handoff_and_the_so
     assert isinstance(caller.replies[ref], JobResult)
 
 
-@pytest.mark.parametrize("is_local", [True, False], ids=["on the source", "on another member"])
+@pytest.mark.parametrize("is_local", variants([True, False], in_ci=[True]), ids=["on the source", "on another member"])
 def test_result_is_found_if_its_shard_is_handed_off_while_the_request_waits_for_a_commit(is_local) -> None:
     cluster = form_cluster("a", "b", "c", disks=True)
     source = cluster.peers["b"]

@@ -17,6 +17,7 @@ from tests.support.engine_cluster import Cluster, form_cluster, owner_of
 from tests.support.exports import other_than_owner
 from tests.support.limits import params_for
 from tests.support.overrides import CHARGE, SYNC, key, stored
+from tests.support.seeds import variants
 from zhero._model.schema.effects import Persist
 from zhero._model.schema.journal import StoreOverrides
 from zhero._model.schema.messages import Frame
@@ -91,7 +92,9 @@ def clusters() -> tuple[Cluster, Cluster]:
     return cluster_with(FEW), cluster_with(MANY)
 
 
-@pytest.mark.parametrize("action", [run_jobs, be_idle, ask_for_status, pause_and_deploy, change_one_key])
+@pytest.mark.parametrize(
+    "action", variants([run_jobs, be_idle, ask_for_status, pause_and_deploy, change_one_key], in_ci=[run_jobs])
+)
 def test_work_does_not_grow_with_the_number_of_overrides(
     clusters: tuple[Cluster, Cluster], action: Callable[[Cluster], None]
 ) -> None:

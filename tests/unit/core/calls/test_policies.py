@@ -10,6 +10,7 @@ from tests.support.conversations import Node
 from tests.support.engine_cluster import form_cluster
 from tests.support.limits import all_started, cluster_with, max_concurrency, params_for, run_jobs
 from tests.support.restarts import crash, restart
+from tests.support.seeds import variants
 from zhero._core.journal import writer
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.requests import Enqueue
@@ -72,7 +73,7 @@ def test_changed_rate_counts_from_the_last_start(per_ms: int, wait_ms: int) -> N
     assert node.now_ms - started_at_ms == wait_ms
 
 
-@pytest.mark.parametrize("compacts", [False, True])
+@pytest.mark.parametrize("compacts", variants([False, True], in_ci=[True]))
 def test_raised_rate_counts_from_the_last_start_after_a_restart(
     compacts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -117,7 +118,7 @@ def test_retry_blocks_later_jobs_once_in_order_is_added_and_until_it_is_removed(
     assert node.started_jobs == later
 
 
-@pytest.mark.parametrize(("version", "is_removed"), [(0, False), (1, True)])
+@pytest.mark.parametrize(("version", "is_removed"), variants([(0, False), (1, True)], in_ci=[(0, False)]))
 def test_one_member_removes_a_limit_only_with_a_higher_version(version: int, is_removed: bool) -> None:
     cluster = cluster_with(call_with(LimitSpec("call()", running=1)), works_ms=100)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Peer, T, form_cluster
 from tests.support.pods import job_count
+from tests.support.seeds import variants
 from zhero._model.rules.merged_enqueues import answers_by_job, merge_calls
 from zhero._model.schema.ids import NO_JOB, JobId, keyed_id
 from zhero._model.schema.limits import Limits
@@ -49,7 +50,7 @@ def workflow(job: JobId) -> Enqueue:
     return Enqueue(WORKFLOW_TASK, [(job, NO_PARAMS)], steps=[NewStep("t", NO_PARAMS, StepSpec(NO_JOB, 1))])
 
 
-@pytest.mark.parametrize("make_call", [delayed_job, unique_job, workflow])
+@pytest.mark.parametrize("make_call", variants([delayed_job, unique_job, workflow], in_ci=[delayed_job]))
 def test_job_that_was_sent_to_two_owners_does_not_return_with_the_first_journal(make_call) -> None:
     cluster = form_cluster("a", "b", "c", disks=True)
     for peer in cluster.peers.values():
@@ -74,7 +75,7 @@ def test_job_that_was_sent_to_two_owners_does_not_return_with_the_first_journal(
     assert job_count(cluster) == 0
 
 
-@pytest.mark.parametrize("fault", ["partition", "crash"])
+@pytest.mark.parametrize("fault", variants(["partition", "crash"], in_ci=["partition"]))
 def test_at_most_once_job_goes_to_a_second_owner_only_if_the_first_has_crashed(fault) -> None:
     cluster = form_cluster("a", "b", "c")
     owner, caller, _ = cluster.peers.values()
@@ -113,8 +114,8 @@ def custom(key: str) -> Enqueue:
     return Enqueue("t", [(keyed_id("t", key), NO_PARAMS)], keyed=True, key=key)
 
 
-@pytest.mark.parametrize("slots", [0, 4], ids=["waiting", "finished"])
-@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize("slots", variants([0, 4], in_ci=[4]), ids=["waiting", "finished"])
+@pytest.mark.parametrize("is_merged", variants([False, True], in_ci=[True]))
 def test_call_that_a_failover_repeats_is_no_duplicate_of_itself(slots: int, is_merged: bool) -> None:
     cluster = form_cluster("a", "b", "c", slots=slots, limits=Limits(accept_timeout_ms=60_000))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)

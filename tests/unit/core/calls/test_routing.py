@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.calls.absence import UNSURE_MS
 from zhero._core.failover.owner import VERIFY_AFTER_PAUSE_MS
 from zhero._core.replication.roles import Role
@@ -194,7 +195,7 @@ def test_any_node_can_request_a_result_before_or_after_the_job_finishes(name: st
 
 
 @ON_EACH_MEMBER
-@pytest.mark.parametrize("state", ["ready", "delayed", "running"])
+@pytest.mark.parametrize("state", variants(["ready", "delayed", "running"], in_ci=["ready"]))
 def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
     cluster, _, b, _ = three_members(run_duration_ms=5_000)
     if state == "ready":
@@ -295,7 +296,9 @@ def test_stalled_member_does_not_delay_results_that_other_members_have() -> None
     assert isinstance(a.ask_and_wait(AwaitResult(job), 100), JobResult)
 
 
-@pytest.mark.parametrize("blocked_ms", [8_000, 20_000])  # Until the run has finished, and longer.
+@pytest.mark.parametrize(
+    "blocked_ms", variants([8_000, 20_000], in_ci=[20_000])
+)  # Until the run has finished, and longer.
 def test_caller_gets_the_result_after_the_primary_leaves_while_another_member_is_stalled(blocked_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=14_000)
     a, b, c, _ = cluster.peers.values()

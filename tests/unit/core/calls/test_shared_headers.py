@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load
+from tests.support.seeds import variants
 from tests.support.unique_jobs import params
 from zhero._model.rules.merged_enqueues import answers_by_job, merge_calls
 from zhero._model.schema.columns import Columns
@@ -80,7 +81,7 @@ def test_previous_release_gets_no_columns() -> None:
         assert all(item.columns is None and len(item.jobs) == 1 for item in sent)
 
 
-@pytest.mark.parametrize("fault", ["kill", "restart"])
+@pytest.mark.parametrize("fault", variants(["kill", "restart"], in_ci=["kill"]))
 def test_unique_jobs_of_one_entry_keep_their_keys_after_a_fault(fault: str) -> None:
     cluster = form_cluster("a", "b", slots=0, specs=(UNIQUE,), disks=True)
     owner, first = owner_of(cluster), unique_jobs(cluster, 3_600_000)
@@ -147,7 +148,7 @@ def assert_own_headers(cluster: Cluster) -> None:
     assert runs == [(params(key=key), (("key", key),)) for key in KEYS]
 
 
-@pytest.mark.parametrize("task", ["t", "unique"])
+@pytest.mark.parametrize("task", variants(["t", "unique"], in_ci=["t"]))
 def test_jobs_with_different_carried_headers_share_an_entry(task: str) -> None:
     cluster, owner, _ = owner_and_worker("0.6.0")
     owner.ask_and_wait(merge_calls(traced(cluster, task), []))
@@ -178,7 +179,7 @@ def test_previous_release_gets_no_call_with_different_carried_headers() -> None:
 
 @pytest.mark.parametrize(
     "carried",
-    [[()], [(), (("zhero-depth", "1"),)], [(), (("name", "x" * CARRIED_MAX_BYTES),)]],
+    variants([[()], [(), (("zhero-depth", "1"),)], [(), (("name", "x" * CARRIED_MAX_BYTES),)]], in_ci=[[()]]),
     ids=["too few", "internal", "too large"],
 )
 def test_merged_call_with_bad_carried_headers_is_refused(carried: list[CarriedHeaders]) -> None:

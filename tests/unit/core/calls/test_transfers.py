@@ -10,6 +10,7 @@ from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from tests.support.limits import WORKS_MS, all_started, max_concurrency, max_starts_within, params_for, run_jobs
 from tests.support.restarts import crash, restart
+from tests.support.seeds import variants
 from zhero._core.calls import transfers
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.ids import JobId
@@ -124,7 +125,7 @@ def test_retried_failed_jobs_obey_an_added_limit() -> None:
     assert run_jobs(node, 3, first=3) == jobs
 
 
-@pytest.mark.parametrize("caller", "abc")
+@pytest.mark.parametrize("caller", variants("abc", in_ci=["a"]))
 def test_caller_that_waits_for_a_result_follows_the_job(caller: str) -> None:
     cluster = paused_cluster()
     (job,) = cluster.peers["c"].put("call")
@@ -139,7 +140,7 @@ def test_caller_that_waits_for_a_result_follows_the_job(caller: str) -> None:
     assert isinstance(peer.answer, JobResult)
 
 
-@pytest.mark.parametrize("delay_ms", range(8))
+@pytest.mark.parametrize("delay_ms", variants(range(8), in_ci=[0]))
 def test_job_that_is_cancelled_during_its_transfer_never_runs(delay_ms: int) -> None:
     cluster = paused_cluster()
     (job,) = cluster.peers["c"].put("call")
@@ -152,9 +153,9 @@ def test_job_that_is_cancelled_during_its_transfer_never_runs(delay_ms: int) -> 
     assert cluster.runs_of([job]) == []
 
 
-@pytest.mark.parametrize("message", [TransferJobs, JobsTransferred])
-@pytest.mark.parametrize("fault", ["kill", "leave"])
-@pytest.mark.parametrize("victim", ["a", "d"])
+@pytest.mark.parametrize("message", variants([TransferJobs, JobsTransferred], in_ci=[TransferJobs]))
+@pytest.mark.parametrize("fault", variants(["kill", "leave"], in_ci=["kill"]))
+@pytest.mark.parametrize("victim", variants(["a", "d"], in_ci=["a"]))
 def test_each_job_runs_once_if_a_node_stops_during_a_transfer(victim: str, fault: str, message: type) -> None:
     cluster = paused_cluster("abcd")
     assert cluster.peers["a"].is_owner
@@ -174,7 +175,7 @@ def test_each_job_runs_once_if_a_node_stops_during_a_transfer(victim: str, fault
     assert sorted(started(cluster, jobs)) == jobs
 
 
-@pytest.mark.parametrize("message", [TransferJobs, JobsTransferred])
+@pytest.mark.parametrize("message", variants([TransferJobs, JobsTransferred], in_ci=[TransferJobs]))
 def test_each_job_runs_once_if_all_nodes_restart_during_a_transfer(message: type) -> None:
     cluster = paused_cluster("ab", disks=True)
     jobs = cluster.peers["b"].put("call", 20)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.conversations import FAILURE, Node
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from tests.support.unique_jobs import enqueue_one, params
 from zhero._model.codec.matching import matches, unique_key
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
@@ -390,7 +391,7 @@ def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
     assert {type(b.replies[refs[0]]), type(c.replies[refs[1]])} == {Accepted, Refused}
 
 
-@pytest.mark.parametrize("task", ["keep", "per"])
+@pytest.mark.parametrize("task", variants(["keep", "per"], in_ci=["keep"]))
 def test_duplicates_are_still_detected_after_the_owner_dies(task: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
@@ -415,8 +416,8 @@ def test_duplicates_are_still_detected_after_the_owner_leaves_the_cluster() -> N
     assert resulting_job(other, enqueue(other, "per", customer=7)) == first
 
 
-@pytest.mark.parametrize("task", ["keep", "per"])
-@pytest.mark.parametrize("later_ms", [100, 20_000])
+@pytest.mark.parametrize("task", variants(["keep", "per"], in_ci=["keep"]))
+@pytest.mark.parametrize("later_ms", variants([100, 20_000], in_ci=[20_000]))
 def test_deduplication_survives_a_restart(task: str, later_ms: int) -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
@@ -548,7 +549,7 @@ def test_failed_job_gives_up_its_retries_only_when_its_successor_starts(
     assert [info.job for info in node.jobs()] == [second if ending == "started" else first]
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]))
 def test_job_keeps_its_retries_behind_a_waiting_successor_after_a_restart(is_cancelled: bool) -> None:
     cluster, spec = Cluster(), replace(AGAIN, limits=(LimitSpec("again", 1, in_order=True),))
     node = cluster.start("a", has_disk=True)
@@ -627,8 +628,8 @@ def test_call_from_the_inbox_does_not_replace_a_later_call(state: str) -> None:
     assert [run.params for run in node.runs.values()] == [params(customer=7, text="new")]
 
 
-@pytest.mark.parametrize("sides", ["ab", "ba"])
-@pytest.mark.parametrize("delay_ms", [0, 70_000], ids=["finished", "waiting"])
+@pytest.mark.parametrize("sides", variants(["ab", "ba"], in_ci=["ab"]))
+@pytest.mark.parametrize("delay_ms", variants([0, 70_000], in_ci=[70_000]), ids=["finished", "waiting"])
 def test_later_call_wins_when_two_delayed_shards_merge(sides: str, delay_ms: int) -> None:
     cluster = form_cluster("a", "b", specs=(REPLACE,))
     cluster.cut("a", "b")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.ids import keyed_id
 from zhero._model.schema.payloads import NO_PARAMS
 from zhero._model.schema.requests import Accepted, ActionResult, AreIdsUnused, Enqueue
@@ -22,7 +23,7 @@ def test_id_counts_as_used_on_every_node_while_its_job_runs_and_afterwards() -> 
         cluster.run(5_000)
 
 
-@pytest.mark.parametrize("asked_after_ms", [0, 50, 300, 1_000, 3_000])
+@pytest.mark.parametrize("asked_after_ms", variants([0, 50, 300, 1_000, 3_000], in_ci=[300]))
 def test_used_id_is_never_reported_as_unused_during_a_failover(asked_after_ms) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     (owner,) = [name for name, peer in cluster.peers.items() if peer.is_owner]

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.calls.intake import RETRY_MS, Admitted
 from zhero._core.calls.witness import MESSAGE_MAX_COUNT, RECORD_MAX_BYTES, RECORD_MAX_COUNT
 from zhero._core.replication import witnessed
@@ -112,7 +113,15 @@ def test_no_grant_beside_the_previous_release():
 
 @pytest.mark.parametrize(
     "call",
-    [{"task": "doubled"}, {"delay_ms": 5}, {"count": RECORD_MAX_COUNT + 1}, {"params": bytes(RECORD_MAX_BYTES + 1)}],
+    variants(
+        [
+            {"task": "doubled"},
+            {"delay_ms": 5},
+            {"count": RECORD_MAX_COUNT + 1},
+            {"params": bytes(RECORD_MAX_BYTES + 1)},
+        ],
+        in_ci=[{"task": "doubled"}],
+    ),
     ids=lambda call: next(iter(call)),
 )
 def test_call_that_does_not_suit_a_witness_goes_to_the_engine(call):
@@ -202,20 +211,23 @@ def test_only_the_primary_may_send_records():
 
 @pytest.mark.parametrize(
     "change",
-    [
-        {"log_id": 5},
-        {"at_ms": -1},
-        {"due_at_ms": 2**60},
-        {"more": True},
-        {"is_series": True},
-        {"checkpoint": b"x"},
-        {"jobs": []},
-        {"jobs": [(NO_JOB, NO_PARAMS)]},
-        {"jobs": [(1, bytes(RECORD_MAX_BYTES + 1))]},
-        {"jobs": [(1 + number, NO_PARAMS) for number in range(RECORD_MAX_COUNT + 1)]},
-        {"header": replace(T.header(), priority=2**40)},
-        {"header": replace(T.header(), key="order-1")},
-    ],
+    variants(
+        [
+            {"log_id": 5},
+            {"at_ms": -1},
+            {"due_at_ms": 2**60},
+            {"more": True},
+            {"is_series": True},
+            {"checkpoint": b"x"},
+            {"jobs": []},
+            {"jobs": [(NO_JOB, NO_PARAMS)]},
+            {"jobs": [(1, bytes(RECORD_MAX_BYTES + 1))]},
+            {"jobs": [(1 + number, NO_PARAMS) for number in range(RECORD_MAX_COUNT + 1)]},
+            {"header": replace(T.header(), priority=2**40)},
+            {"header": replace(T.header(), key="order-1")},
+        ],
+        in_ci=[{"log_id": 5}],
+    ),
     ids=lambda change: next(iter(change)),
 )
 def test_invalid_record_is_reported_and_not_stored(change):
@@ -245,7 +257,7 @@ def test_records_are_bounded_until_their_entries_arrive(monkeypatch, bound):
     assert confirm(witness, add(primary))
 
 
-@pytest.mark.parametrize("obstacle", ["disk", "stop", "takeover"])
+@pytest.mark.parametrize("obstacle", variants(["disk", "stop", "takeover"], in_ci=["disk"]))
 def test_witness_refuses_when_it_cannot_keep_its_promise(obstacle):
     cluster, primary, witness = witnessed_cluster()
     admitted = add(primary)
@@ -278,7 +290,7 @@ def test_file_is_needed_until_the_journal_has_the_entries():
 # --- failover ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("task", ["t", "once"])
+@pytest.mark.parametrize("task", variants(["t", "once"], in_ci=["t"]))
 def test_jobs_of_a_killed_primary_run_once(task):
     cluster, primary, witness = witnessed_cluster("abc")
     jobs = accept(primary, witness, task=task)
@@ -298,7 +310,7 @@ def test_takeover_leaves_an_incomplete_batch_out():
     assert started(cluster, [*jobs, part.jobs[0][0]]) == jobs
 
 
-@pytest.mark.parametrize("returning", ["a", "ab", "ba"])
+@pytest.mark.parametrize("returning", variants(["a", "ab", "ba"], in_ci=["a"]))
 def test_restart_reads_the_records_that_only_the_witness_has(returning):
     cluster, primary, witness = witnessed_cluster()
     jobs = accept(primary, witness)

@@ -8,6 +8,7 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from tests.support.exports import earlier_cluster, export, load
 from tests.support.flows import FLOW, enqueue_call, step
+from tests.support.seeds import variants
 from zhero._api.exports import restore
 from zhero._model.codec.values import encode
 from zhero._model.schema.cleanups import cancelled_job_of, is_cleanup
@@ -126,15 +127,18 @@ def test_each_job_with_a_custom_id_gets_its_own_cleanup_job() -> None:
 
 @pytest.mark.parametrize(
     ("record", "outcome", "disposition"),
-    [
-        (OLD_STEP_RECORD_PREFIX + b"step", SLEEPING, Disposition.SNOOZE),
-        (RECORD, FAILED, Disposition.RETRY),
-        (RECORD, FAILED, Disposition.DEAD),
-        (RECORD, CONTINUING, Disposition.SNOOZE),
-    ],
+    variants(
+        [
+            (OLD_STEP_RECORD_PREFIX + b"step", SLEEPING, Disposition.SNOOZE),
+            (RECORD, FAILED, Disposition.RETRY),
+            (RECORD, FAILED, Disposition.DEAD),
+            (RECORD, CONTINUING, Disposition.SNOOZE),
+        ],
+        in_ci=[(OLD_STEP_RECORD_PREFIX + b"step", SLEEPING, Disposition.SNOOZE)],
+    ),
     ids=["old record", "retry", "failed", "continue"],
 )
-@pytest.mark.parametrize("is_cancelled_first", [False, True])
+@pytest.mark.parametrize("is_cancelled_first", variants([False, True], in_ci=[True]))
 def test_job_that_is_not_suspended_gets_none(record, outcome, disposition, is_cancelled_first) -> None:
     peer = single_peer()
     run = start(peer, record=record)
@@ -155,8 +159,8 @@ def test_run_that_suspends_while_it_is_being_cancelled_gets_one() -> None:
     assert len(cleanups(peer.cluster)) == 1
 
 
-@pytest.mark.parametrize("has_saved", [False, True])
-@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("has_saved", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("is_interrupted", variants([False, True], in_ci=[True]))
 def test_woken_job_is_suspended_until_it_saves(has_saved: bool, is_interrupted: bool) -> None:
     peer = single_peer()
     cluster, job = peer.cluster, suspend(peer).job
@@ -188,7 +192,7 @@ def test_full_queue_admits_the_cleanup_job() -> None:
     assert len(cleanups(peer.cluster)) == 1
 
 
-@pytest.mark.parametrize("then", ["keep", "replace"])
+@pytest.mark.parametrize("then", variants(["keep", "replace"], in_ci=["keep"]))
 def test_cleanup_job_has_no_duplicates(then) -> None:
     peer = single_peer(TaskSpec("sync", unique=UniqueRule(then=then)))
     cancel(peer, suspend(peer, "sync"))
@@ -246,8 +250,8 @@ def test_job_is_still_suspended_after_a_failover() -> None:
     assert len(cleanups(cluster)) == 1
 
 
-@pytest.mark.parametrize("fields", [{}, {"key": "order-7"}], ids=["own shard", "delayed shard"])
-@pytest.mark.parametrize("order", ["ab", "ba"])
+@pytest.mark.parametrize("fields", variants([{}, {"key": "order-7"}], in_ci=[{}]), ids=["own shard", "delayed shard"])
+@pytest.mark.parametrize("order", variants(["ab", "ba"], in_ci=["ab"]))
 def test_merge_drops_the_second_copy_of_a_finished_cleanup_job(order: str, fields) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None)
     first, second = [cluster.peers[name] for name in order]
@@ -294,7 +298,7 @@ def assert_cleanup_precedes(peer: Peer, later: JobId) -> None:
     assert peer.runs[-1].job == later
 
 
-@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("is_running", variants([False, True], in_ci=[True]))
 def test_cleanup_job_inherits_the_turn(is_running: bool) -> None:
     peer = single_peer(ORDERED)
     run = start(peer, "ordered") if is_running else suspend(peer, "ordered")
@@ -338,7 +342,7 @@ def test_cleanup_job_keeps_the_turn_after_a_restart() -> None:
     assert_cleanup_precedes(peer, later)
 
 
-@pytest.mark.parametrize("jobs_per_part", [1, 100])
+@pytest.mark.parametrize("jobs_per_part", variants([1, 100], in_ci=[100]))
 def test_cleanup_job_keeps_the_turn_after_an_import(jobs_per_part: int, monkeypatch) -> None:
     monkeypatch.setattr(restore, "PART_JOBS_MAX_COUNT", jobs_per_part)
     source = earlier_cluster("x", slots=1, specs=(ORDERED,)).peers["x"]

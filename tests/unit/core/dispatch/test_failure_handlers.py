@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.shard.shard import Shard
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.constraints import UniqueRule
@@ -75,7 +76,7 @@ def test_every_prefix_of_the_log_has_both_the_failure_and_the_handler_or_neither
     assert states == {(False, False), (True, True)}
 
 
-@pytest.mark.parametrize("after_ms", range(1, 16))
+@pytest.mark.parametrize("after_ms", variants(range(1, 16), in_ci=[1]))
 def test_handler_runs_whenever_the_primary_is_killed(after_ms):
     cluster = failing_cluster("a", "b", "c")
     cluster.peers["a"].put("charge", 3)

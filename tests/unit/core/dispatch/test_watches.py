@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Peer, form_cluster, owner_of
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import ActionResult, AwaitResult, CancelJob, FindJob, Leave, ListJobs, WakeJob
 from zhero._model.schema.values import ProgressReport, TaskSpec
@@ -18,7 +19,7 @@ def watch(peer: Peer, job: JobId) -> int:
     return peer.ask(AwaitResult(job, seen=peer.ask_and_wait(FindJob(job)).jobs[0].mark))
 
 
-@pytest.mark.parametrize("change", [WakeJob, CancelJob])
+@pytest.mark.parametrize("change", variants([WakeJob, CancelJob], in_ci=[WakeJob]))
 def test_watch_on_any_node_ends_only_when_its_own_job_changes(change) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a = cluster.peers["a"]
@@ -55,7 +56,7 @@ def test_progress_on_another_worker_ends_a_watch() -> None:
     assert a.replies[ref] == CHANGED
 
 
-@pytest.mark.parametrize("departure", ["kill", "leave"])
+@pytest.mark.parametrize("departure", variants(["kill", "leave"], in_ci=["kill"]))
 def test_watch_is_not_lost_with_the_primary(departure) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, _, c = cluster.peers.values()
@@ -68,7 +69,7 @@ def test_watch_is_not_lost_with_the_primary(departure) -> None:
     assert c.replies[ref] == CHANGED
 
 
-@pytest.mark.parametrize("is_cancelled", [True, False])
+@pytest.mark.parametrize("is_cancelled", variants([True, False], in_ci=[True]))
 def test_wait_for_the_next_run_of_a_schedule_ends_although_its_owner_was_cut_off(is_cancelled) -> None:
     cluster = form_cluster("a", "b", "c", specs=(TaskSpec("report", frequency_ms=90_000),))
     cluster.run(5_000)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.draining.reasons_to_stay import Stay
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.payloads import NO_PARAMS
@@ -53,8 +54,8 @@ def start_long_job(cluster, peer, task="t"):
     return job
 
 
-@pytest.mark.parametrize("is_owner", [True, False])
-@pytest.mark.parametrize("after_ms", [0, 1, 500])
+@pytest.mark.parametrize("is_owner", variants([True, False], in_ci=[True]))
+@pytest.mark.parametrize("after_ms", variants([0, 1, 500], in_ci=[1]))
 def test_draining_node_accepts_jobs(is_owner, after_ms):
     cluster = form_cluster("a", "b", "c")
     leaver = next(peer for peer in cluster.peers.values() if peer.is_owner == is_owner)
@@ -66,7 +67,7 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
     assert len(cluster.runs_of(jobs)) == 2
 
 
-@pytest.mark.parametrize("disks", [True, False])
+@pytest.mark.parametrize("disks", variants([True, False], in_ci=[True]))
 def test_owner_waits_for_the_other_node_when_both_shut_down(disks):
     cluster = form_cluster("a", "b", disks=disks)
     owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
@@ -106,7 +107,7 @@ def test_interrupted_job_counts_toward_the_concurrency_limit_until_it_stops():
     assert a.outcomes([first, second]) == {"succeeded": 2}
 
 
-@pytest.mark.parametrize("is_thread", [True, False])
+@pytest.mark.parametrize("is_thread", variants([True, False], in_ci=[True]))
 def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
     cluster = form_cluster("web", slots=0)
     web = cluster.peers["web"]
@@ -176,7 +177,7 @@ def test_draining_node_starts_no_job_shortly_before_its_deadline():
     assert [started.run.job for started in cluster.runs_of([early, late])] == [early]
 
 
-@pytest.mark.parametrize("after_ms", range(4))
+@pytest.mark.parametrize("after_ms", variants(range(4), in_ci=[0]))
 def test_broadcast_succeeds_while_a_member_leaves(after_ms):
     cluster = form_cluster("a", "b", "c")
     leaver = next(peer for peer in cluster.peers.values() if not peer.is_owner)
@@ -186,7 +187,7 @@ def test_broadcast_succeeds_while_a_member_leaves(after_ms):
     assert caller.outcomes(caller.put(ALL.name)) == {"succeeded": 1}
 
 
-@pytest.mark.parametrize(("names", "disks"), [("a", True), ("ab", True), ("ab", False)])
+@pytest.mark.parametrize(("names", "disks"), variants([("a", True), ("ab", True), ("ab", False)], in_ci=[("a", True)]))
 def test_last_nodes_deliver_the_result_of_a_job_that_finishes_in_the_drain(names, disks):
     cluster = form_cluster(*names, disks=disks)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)

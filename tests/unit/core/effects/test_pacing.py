@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.effects.pacing import BATCH_MS, GAP_MS, INTAKE_MS, INTERVAL_MAX_MS, Pacing
 from zhero._model.schema.entries import Put
 from zhero._model.schema.messages import AppendEntries, AssignJobs
@@ -93,7 +94,9 @@ def test_enqueue_is_accepted_as_soon_as_on_an_idle_node():
     assert primary.engine.status.pacing.has_postponed
 
 
-@pytest.mark.parametrize(("count", "gap_ms"), [(5, 1), (100, 0), (50, 10)], ids=["few", "burst", "sparse"])
+@pytest.mark.parametrize(
+    ("count", "gap_ms"), variants([(5, 1), (100, 0), (50, 10)], in_ci=[(5, 1)]), ids=["few", "burst", "sparse"]
+)
 def test_other_load_is_not_delayed(count, gap_ms):
     cluster, primary, _ = two_nodes(slots=100)
     assert not postpones_work(cluster, primary, count, gap_ms)
@@ -122,7 +125,7 @@ def enqueue_in_turn(cluster, peer, count, pause_ms):
     return enqueued
 
 
-@pytest.mark.parametrize("delay_ms", [2, 4, 8])
+@pytest.mark.parametrize("delay_ms", variants([2, 4, 8], in_ci=[4]))
 def test_busy_host_still_assigns_jobs_in_batches(delay_ms):
     cluster, primary, _ = two_nodes()
     cluster.latency_ms = delay_ms // 2  # Every process and the caller wait for a processor.

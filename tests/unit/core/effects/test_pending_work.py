@@ -47,8 +47,8 @@ def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, dis
     assert run_workload(*names, disks=disks) == fast_path_result
 
 
-@pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+@pytest.mark.parametrize("disks", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("names", variants(["a", "ab", "abc"], in_ci=["abc"]))
 def test_failover_code_does_not_run_during_normal_job_processing(names, disks, monkeypatch):
     cluster = form_cluster(*names, disks=disks)
     first, last = cluster.peers["a"], cluster.peers[names[-1]]
@@ -64,7 +64,7 @@ def test_failover_code_does_not_run_during_normal_job_processing(names, disks, m
     assert failover_calls
 
 
-@pytest.mark.parametrize("item", ["acks", "assignments", "journal"])
+@pytest.mark.parametrize("item", variants(["acks", "assignments", "journal"], in_ci=["acks"]))
 def test_consistency_check_detects_a_missing_dirty_flag(item, monkeypatch):
     cluster = form_cluster("a", "b", disks=True)
     monkeypatch.setattr(PendingWork, item, property(lambda self: False, lambda self, value: None))

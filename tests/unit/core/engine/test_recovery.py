@@ -249,7 +249,7 @@ def assert_all_succeed(cluster: Cluster, peer: Peer, jobs: list[JobId]) -> None:
     assert peer.outcomes(jobs, 60_000) == {"succeeded": len(jobs)}
 
 
-@pytest.mark.parametrize("order", ["abc", "cab", "bca"])
+@pytest.mark.parametrize("order", variants(["abc", "cab", "bca"], in_ci=["abc"]))
 def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30, disks=True, specs=(TICK,))
     jobs = [job for name in "abc" for job in cluster.peers[name].put("t", 30)]
@@ -384,7 +384,7 @@ def test_recovered_shards_stay_inactive_if_the_node_shuts_down_while_joining() -
 
 
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
-@pytest.mark.parametrize("apart_ms", [0, 3_000, 20_000])
+@pytest.mark.parametrize("apart_ms", variants([0, 3_000, 20_000], in_ci=[3_000]))
 def test_failover_uses_only_the_newest_of_two_replicas(early: str, late: str, apart_ms: int) -> None:
     cluster, jobs = replicas_of_two_incarnations(early, late)
     one = restart(cluster, late, early, run_duration_ms=100)
@@ -396,7 +396,7 @@ def test_failover_uses_only_the_newest_of_two_replicas(early: str, late: str, ap
     assert len(one.events_of(TakeoverCompleted) + other.events_of(TakeoverCompleted)) == 1
 
 
-@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("together", variants([False, True], in_ci=[True]))
 def test_primary_with_truncated_journal_recovers_from_the_longer_replica(together: bool) -> None:
     """A power cut loses unsynced writes. The backups still have them, in memory or in their journals."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=SLOW_MS, disks=True)
@@ -496,7 +496,7 @@ class JournaledBackup:
         self.disk.write([effect for effect in self.buffer.drain() if isinstance(effect, Persist)])
 
 
-@pytest.mark.parametrize("more", [False, True])
+@pytest.mark.parametrize("more", variants([False, True], in_ci=[True]))
 def test_backup_does_not_write_log_entries_twice_after_receiving_a_snapshot(more: bool) -> None:
     backup = JournaledBackup()
     for chunk in export_all(backup.shard):

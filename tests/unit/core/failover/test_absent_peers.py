@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.events import AtMostOnceJobsHeld
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import JOIN_TIMEOUT_MS, Limits
@@ -75,7 +76,7 @@ def test_nothing_is_held_if_all_former_peers_return() -> None:
     assert (len(cluster.runs_of(once)), store.events_of(AtMostOnceJobsHeld)) == (1, [])
 
 
-@pytest.mark.parametrize("is_peer_running", [True, False])
+@pytest.mark.parametrize("is_peer_running", variants([True, False], in_ci=[True]))
 def test_without_join_jobs_are_held_only_if_a_local_process_does_not_answer(is_peer_running: bool) -> None:
     cluster = form_cluster("a", "b", disks=True)
     a, b = cluster.peers.values()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.failover.shard_merge import ShardMerge
 from zhero._model.schema.ids import JobId, keyed_id
 from zhero._model.schema.limits import Limits
@@ -31,7 +32,7 @@ def enqueue(peer: Peer, kind: str, count: int) -> list[JobId]:
     return [keyed_id("t", key) for key in keys]
 
 
-@pytest.mark.parametrize("kind", ["ready", "delayed", "records"])
+@pytest.mark.parametrize("kind", variants(["ready", "delayed", "records"], in_ci=["ready"]))
 def test_merge_examines_only_the_differences(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = form_cluster("a", "b", limits=LIMITS, slots=0, disks=True)
     primary, backup = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)

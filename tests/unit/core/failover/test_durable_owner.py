@@ -68,7 +68,7 @@ def left_behind(cluster: Cluster) -> int:
 # --- the owner --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_delayed_shard_moves_once_to_a_durable_node_that_joins(backups: int) -> None:
     cluster = Cluster(Limits(backups=backups))
     web = add_node(cluster, "web")
@@ -113,7 +113,7 @@ def fill_disk(peer: Peer) -> None:
     peer.do(partial(peer.engine.disk.handle_persist_failed, DiskFault.FULL, "no space"))
 
 
-@pytest.mark.parametrize("full_count", [1, 2])
+@pytest.mark.parametrize("full_count", variants([1, 2], in_ci=[2]))
 def test_owner_whose_disk_is_full_hands_off_to_a_member_with_space(full_count: int) -> None:
     cluster = deployment(web_has_journal=True)
     full = sorted([cluster.peers[name] for name in DISKS], key=lambda peer: not peer.is_owner)[:full_count]

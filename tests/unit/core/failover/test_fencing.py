@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero._core.failover.owner import SUPERSEDE_AFTER_MS
 from zhero._core.replication.roles import Role
 from zhero._model.schema.limits import Limits
@@ -40,12 +41,15 @@ def replace_leader(cluster: Cluster) -> tuple[Peer, ShardId]:
 
 @pytest.mark.parametrize(
     "make_message",
-    [
-        OwnerAnnouncement,
-        lambda shard_id: StartReplica(shard_id, 0),
-        lambda shard_id: AppendEntries(shard_id, 1, []),
-        lambda shard_id: CheckAssignments(shard_id, [7]),
-    ],
+    variants(
+        [
+            OwnerAnnouncement,
+            lambda shard_id: StartReplica(shard_id, 0),
+            lambda shard_id: AppendEntries(shard_id, 1, []),
+            lambda shard_id: CheckAssignments(shard_id, [7]),
+        ],
+        in_ci=[OwnerAnnouncement],
+    ),
 )
 def test_message_of_a_superseded_primary_is_answered_only_with_the_new_shard(make_message) -> None:
     cluster = form_cluster("a", "b", "c")

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster, owner_of
+from tests.support.seeds import variants
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.ids import keyed_id
 from zhero._model.schema.limits import Limits
@@ -72,9 +73,9 @@ def status(peer: Peer, task: str = "t") -> Status:
 
 
 @both_directions
-@pytest.mark.parametrize("limits", [None, SMALL_PARTS], ids=["whole", "parts"])
-@pytest.mark.parametrize("cancel_count", [1, 3])
-@pytest.mark.parametrize(("task", "run_count"), [("t", 1), ("all", 2), (WORKFLOW_TASK, 2)])
+@pytest.mark.parametrize("limits", variants([None, SMALL_PARTS], in_ci=[None]), ids=["whole", "parts"])
+@pytest.mark.parametrize("cancel_count", variants([1, 3], in_ci=[3]))
+@pytest.mark.parametrize(("task", "run_count"), variants([("t", 1), ("all", 2), (WORKFLOW_TASK, 2)], in_ci=[("t", 1)]))
 def test_job_of_the_other_side_runs(owner_cancels: bool, limits: Limits, cancel_count: int, task: str, run_count: int):
     cluster, canceller, keeper = split(owner_cancels, limits)
     keeper.ask_and_wait(visit("kept", task))
@@ -98,7 +99,7 @@ def test_equal_arguments_do_not_make_a_job_a_copy(owner_cancels: bool):
 
 
 @both_directions
-@pytest.mark.parametrize("earlier_count", [0, 1])
+@pytest.mark.parametrize("earlier_count", variants([0, 1], in_ci=[1]))
 def test_handle_reports_a_success_before_the_merge(owner_cancels: bool, earlier_count: int):
     cluster, canceller, keeper = split(owner_cancels)
     for _ in range(earlier_count):
@@ -121,7 +122,7 @@ def test_running_job_of_the_other_side_finishes(owner_cancels: bool):
 
 
 @both_directions
-@pytest.mark.parametrize("is_later", [False, True])
+@pytest.mark.parametrize("is_later", variants([False, True], in_ci=[True]))
 def test_cancelled_run_that_outlasts_the_merge_spares_the_other_job(owner_cancels: bool, is_later: bool):
     cluster, canceller, keeper = split(owner_cancels)
     if is_later:
@@ -160,7 +161,7 @@ def test_cancelled_workflow_with_a_running_step_spares_the_other_workflow(owner_
 
 
 @both_directions
-@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]))
 def test_two_unfinished_jobs_become_one(owner_cancels: bool, is_cancelled: bool):
     cluster, canceller, keeper = split(owner_cancels)
     keeper.ask_and_wait(visit("first"))
@@ -172,7 +173,7 @@ def test_two_unfinished_jobs_become_one(owner_cancels: bool, is_cancelled: bool)
     assert texts(cluster) == ([] if is_cancelled else ["second"])
 
 
-@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize("is_restarted", variants([False, True], in_ci=[True]))
 def test_copy_from_a_resent_call_stays_cancelled(is_restarted: bool):
     cluster = form_cluster("a", "b", disks=True)
     owner = owner_of(cluster)

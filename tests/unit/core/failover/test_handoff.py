@@ -74,8 +74,8 @@ def partition(cluster: Cluster, *half: str) -> None:
 # --- leaving ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["a", "c"])  # the owner, and another member
-@pytest.mark.parametrize("works_ms", [5, 400])
+@pytest.mark.parametrize("name", variants(["a", "c"], in_ci=["a"]))  # the owner, and another member
+@pytest.mark.parametrize("works_ms", variants([5, 400], in_ci=[400]))
 def test_every_job_runs_exactly_once_when_its_primary_shuts_down_gracefully(name: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms)
     peer = cluster.peers[name]
@@ -110,7 +110,7 @@ def test_leaving_node_finishes_its_running_jobs() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
-@pytest.mark.parametrize(("others", "lost"), [("b", 0), ("", 6)])
+@pytest.mark.parametrize(("others", "lost"), variants([("b", 0), ("", 6)], in_ci=[("b", 0)]))
 def test_immediate_shutdown_reports_only_jobs_without_a_replica_as_lost(others: str, lost: int) -> None:
     cluster = form_cluster("a", *others, run_duration_ms=60_000)
     a = cluster.peers["a"]
@@ -242,7 +242,7 @@ def test_no_job_is_lost_or_repeated_when_nodes_leave_in_sequence() -> None:
     assert numbers == list(range(numbers[0], numbers[-1] + 1))
 
 
-@pytest.mark.parametrize("after_ms", range(6))
+@pytest.mark.parametrize("after_ms", variants(range(6), in_ci=[0]))
 def test_at_most_once_job_survives_if_its_primary_leaves_while_assigning_it(after_ms: int) -> None:
     cluster = form_cluster("a", "b", "c")
     a, b, _ = cluster.peers.values()
@@ -258,8 +258,8 @@ def test_at_most_once_job_survives_if_its_primary_leaves_while_assigning_it(afte
     assert [started.run.attempt for started in cluster.runs_of(jobs)] == [1, 1, 1]
 
 
-@pytest.mark.parametrize(("primary", "backup"), [("a", "b"), ("b", "a"), ("c", "a")])
-@pytest.mark.parametrize("blocked", [False, True])  # a blocked successor delays the handoff
+@pytest.mark.parametrize(("primary", "backup"), variants([("a", "b"), ("b", "a"), ("c", "a")], in_ci=[("a", "b")]))
+@pytest.mark.parametrize("blocked", variants([False, True], in_ci=[True]))  # a blocked successor delays the handoff
 def test_jobs_survive_if_the_primary_is_killed_while_its_backup_leaves(
     primary: str, backup: str, blocked: bool
 ) -> None:
@@ -306,7 +306,7 @@ def test_last_backup_of_a_shard_waits_for_a_replacement_before_leaving_the_clust
     assert third.outcomes(jobs) == {"succeeded": count}
 
 
-@pytest.mark.parametrize("other", [0, 1])
+@pytest.mark.parametrize("other", variants([0, 1], in_ci=[1]))
 def test_replica_moves_to_the_remaining_node_when_two_nodes_leave(other: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
     primary = cluster.peers["a"]
@@ -340,7 +340,7 @@ def test_leaving_backup_does_not_wait_if_no_node_can_replace_it() -> None:
     assert not cluster.repeated_jobs(jobs + later)
 
 
-@pytest.mark.parametrize("count", [30, 2_000])
+@pytest.mark.parametrize("count", variants([30, 2_000], in_ci=[2_000]))
 def test_handoff_sends_no_jobs_if_the_successor_has_a_complete_replica(count: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     b = cluster.peers["b"]
@@ -515,7 +515,7 @@ def test_node_accepts_and_runs_new_jobs_right_after_a_long_stall() -> None:
     assert len(cluster.runs_of(jobs)) == 10
 
 
-@pytest.mark.parametrize("again", [100, 10_000])
+@pytest.mark.parametrize("again", variants([100, 10_000], in_ci=[10_000]))
 def test_enqueue_call_that_is_resent_after_a_failover_creates_no_duplicate_job(again: int) -> None:
     """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
@@ -591,7 +591,7 @@ def test_cluster_has_one_owner_and_one_schedule_after_a_partition_heals(names: s
     assert live_jobs(cluster) <= 1
 
 
-@pytest.mark.parametrize("ahead_ms", [-20_000, 20_000])
+@pytest.mark.parametrize("ahead_ms", variants([-20_000, 20_000], in_ci=[-20_000]))
 def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int) -> None:
     cluster = Cluster()
     a, b = cluster.start("a", "b"), cluster.start("b", "a", clock_offset_ms=ahead_ms)
@@ -653,7 +653,7 @@ def test_network_partition_causes_at_most_one_extra_run_of_a_long_job() -> None:
     assert live_jobs(cluster) == 0
 
 
-@pytest.mark.parametrize("half", ["ab", "de", "ace"])
+@pytest.mark.parametrize("half", variants(["ab", "de", "ace"], in_ci=["ab"]))
 def test_running_jobs_are_not_restarted_when_a_partition_heals(half: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=9_000)
     partition(cluster, *half)
@@ -773,7 +773,7 @@ def test_member_rejoining_three_times_loses_no_jobs() -> None:
     assert live_jobs(cluster) == 0
 
 
-@pytest.mark.parametrize("order", ["abc", "acb"])
+@pytest.mark.parametrize("order", variants(["abc", "acb"], in_ci=["abc"]))
 def test_handoffs_in_a_cycle_of_running_nodes_end(order: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=300)
     peers = [cluster.peers[name] for name in order]
@@ -831,7 +831,7 @@ def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead(monkeyp
     assert not any(part in peer.engine.status.shards.own.shard for peer in (a, b))
 
 
-@pytest.mark.parametrize("task", ["brief", "brief_all"])
+@pytest.mark.parametrize("task", variants(["brief", "brief_all"], in_ci=["brief"]))
 def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=specs)
@@ -856,8 +856,8 @@ def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(tas
 # --- duplicate imports ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("successor_is_lower", [True, False])
-@pytest.mark.parametrize("split_ms", [0, 20_000])
+@pytest.mark.parametrize("successor_is_lower", variants([True, False], in_ci=[True]))
+@pytest.mark.parametrize("split_ms", variants([0, 20_000], in_ci=[20_000]))
 def test_each_job_has_one_primary_after_two_nodes_take_over_the_same_shard(
     split_ms: int, successor_is_lower: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -956,8 +956,8 @@ def test_node_notifies_clients_of_its_shutdown_and_refuses_their_new_jobs() -> N
     cluster.until(lambda: left in a.replies, 1_000)
 
 
-@pytest.mark.parametrize("way_ms", [20, 60])
-@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("way_ms", variants([20, 60], in_ci=[60]))
+@pytest.mark.parametrize("slots", variants([1, 4], in_ci=[4]))
 def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int, way_ms: int) -> None:
     """The survivor lacked capacity for both, and returned jobs to primaries that were already handing off."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1, slots=0)
@@ -1025,7 +1025,7 @@ def has_offer(peer: Peer) -> bool:
     return bool(peer.engine._parts.placement.offers.pending)
 
 
-@pytest.mark.parametrize("is_recovery_node", [True, False])
+@pytest.mark.parametrize("is_recovery_node", variants([True, False], in_ci=[True]))
 def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", run_duration_ms=5, disks=True)
     primary = cluster.peers["a"]
@@ -1055,7 +1055,7 @@ def test_node_does_not_hand_a_shard_off_to_itself() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-@pytest.mark.parametrize("is_dialling_possible", [True, False])
+@pytest.mark.parametrize("is_dialling_possible", variants([True, False], in_ci=[True]))
 def test_recovery_node_that_only_its_host_can_reach_passes_its_jobs_on(is_dialling_possible: bool) -> None:
     cluster = form_cluster(*"abcd", limits=Limits(backups=0), disks=True, slots=0)
     jobs = cluster.peers["d"].put("t", 3)

@@ -8,6 +8,7 @@ import pytest
 from msgpack import packb
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster, owner_of
+from tests.support.seeds import variants
 from zhero._core.shard.shard import Shard
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
 from zhero._model.schema.ids import JobId, keyed_id
@@ -91,8 +92,10 @@ def test_successor_accepts_a_job_before_the_last_part() -> None:
     assert delayed_count(successor) < COUNT
 
 
-@pytest.mark.parametrize("backups", [1, 2])
-@pytest.mark.parametrize("event", ["source dies", "successor dies", "source's deadline", "successor stops"])
+@pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
+@pytest.mark.parametrize(
+    "event", variants(["source dies", "successor dies", "source's deadline", "successor stops"], in_ci=["source dies"])
+)
 def test_each_job_runs_once_after_an_event_between_two_parts(event: str, backups: int, monkeypatch) -> None:
     monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster = form("a", "b", "c", "d", backups=backups)

@@ -21,7 +21,7 @@ from zhero._model.schema.requests import ActionResult, Leave, RetryFailedJob, St
 from zhero._model.schema.values import Status
 
 
-@pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize("delay_ms", variants([0, 2_000], in_ci=[2_000]), ids=["local queue", "delayed queue"])
 def test_jobs_that_only_a_returning_backup_has_run_once(delay_ms: int) -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0)
     primary = cluster.peers["a"]
@@ -139,7 +139,7 @@ def test_stop_of_a_periodic_task_that_only_a_returning_backup_has_is_kept() -> N
     assert peer.engine.status.is_stable
 
 
-@pytest.mark.parametrize("is_primary_dead", [True, False])
+@pytest.mark.parametrize("is_primary_dead", variants([True, False], in_ci=[True]))
 def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_primary_dead: bool) -> None:
     cluster = form_cluster("a", "b", "c", slots=0)
     primary = cluster.peers["a"]
@@ -185,7 +185,7 @@ def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms
     assert all(peer.engine.status.is_stable for peer in live)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", variants(range(6), in_ci=[0]))
 def test_gaps_in_a_damaged_replica_do_not_make_later_jobs_look_finished(seed: int) -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0)
     primary, backup = cluster.peers.values()

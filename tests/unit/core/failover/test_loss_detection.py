@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
 from tests.support.losses import DEAD, LOSS, NO_BACKUPS, idle_cluster, lose
+from tests.support.seeds import variants
 from zhero._core.failover import loss_detection
 from zhero._core.membership.losses import LossList
 from zhero._core.membership.membership import Membership
@@ -86,14 +87,14 @@ def test_jobs_that_were_just_taken_over_count_for_their_new_primary() -> None:
     assert bool(reports(cluster)) is (other.engine.status.shards.find_job(jobs[0]) is None)
 
 
-@pytest.mark.parametrize("count", [0, 3])
+@pytest.mark.parametrize("count", variants([0, 3], in_ci=[3]))
 def test_replicated_shard_is_not_reported(count: int) -> None:
     cluster = idle_cluster("abc")
     lose(cluster, next(name for name, peer in cluster.peers.items() if peer.is_owner), count)
     assert reports(cluster) == []
 
 
-@pytest.mark.parametrize("backups", [0, 1])
+@pytest.mark.parametrize("backups", variants([0, 1], in_ci=[1]))
 def test_jobs_that_were_accepted_after_the_last_heartbeat_are_reported(backups: int) -> None:
     cluster = idle_cluster("abcd", Limits(backups=backups))
     cluster.run(1_000)

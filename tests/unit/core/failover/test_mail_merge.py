@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
+from tests.support.seeds import variants
 from zhero._model.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_append, pack_entry
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.constraints import LimitSpec
@@ -96,8 +97,8 @@ def test_message_survives_a_job_that_yields_its_id_in_a_merge(is_owner_first: bo
 
 
 @both_directions
-@pytest.mark.parametrize("is_primary_first", [True, False])
-@pytest.mark.parametrize("transfers_twice", [True, False])
+@pytest.mark.parametrize("is_primary_first", variants([True, False], in_ci=[True]))
+@pytest.mark.parametrize("transfers_twice", variants([True, False], in_ci=[True]))
 def test_message_is_reported_if_its_job_was_transferred_and_finished_elsewhere(
     is_owner_first: bool, is_primary_first: bool, transfers_twice: bool
 ) -> None:

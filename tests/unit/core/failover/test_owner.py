@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.dispatch.shard_moves import ShardMoves
 from zhero._core.effects.buffer import EffectBuffer
 from zhero._core.failover.owner import Ownership
@@ -70,7 +71,7 @@ def test_nodes_that_start_together_elect_one_owner() -> None:
     assert sum(peer.engine.status.shards.delayed is not None for peer in cluster.peers.values()) == 1
 
 
-@pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
+@pytest.mark.parametrize("names", variants(["ab", "abc", "abcde"], in_ci=["abcde"]))
 def test_backup_replaces_a_dead_owner_and_starts_the_next_term(names: str) -> None:
     cluster = form_cluster(*names)
     for number in range(2, len(names) + 1):

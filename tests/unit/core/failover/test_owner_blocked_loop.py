@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero._core.draining.deadlines import DEADLINE_EXTENSION_MS
 from zhero._core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero._core.failover.takeover import Takeover
@@ -176,7 +177,7 @@ def test_job_results_are_not_lost_while_the_owner_recovers_from_a_stall() -> Non
     assert len(cluster.runs_of(jobs)) == 12
 
 
-@pytest.mark.parametrize("sleeps_ms", [300, 8_000])
+@pytest.mark.parametrize("sleeps_ms", variants([300, 8_000], in_ci=[8_000]))
 def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_owner(sleeps_ms: int) -> None:
     """The backup had started to supersede the owner, which has recovered in the meantime."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.gossip import MemberUpdate, MemberUpdates
 from zhero._model.schema.members import MemberState
 from zhero._model.schema.messages import Frame, ShardMoved
@@ -21,7 +22,7 @@ def report_death(peer, sender):
     assert peer.incarnation.rejoin_count == 1
 
 
-@pytest.mark.parametrize("has_started", [True, False])
+@pytest.mark.parametrize("has_started", variants([True, False], in_ci=[True]))
 def test_rejoin_stops_a_job_only_if_the_executor_has_not_started_it(has_started):
     cluster = form_cluster("a", "b", "c", run_duration_ms=None, slots=0)
     a, b, c = cluster.peers.values()

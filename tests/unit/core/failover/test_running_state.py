@@ -7,12 +7,13 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.events import JobStarted
 from zhero._model.schema.requests import Leave, ListJobs
 from zhero._model.schema.values import JobState, ProgressReport
 
 
-@pytest.mark.parametrize("ending", ["crash", "leave", "restart"])
+@pytest.mark.parametrize("ending", variants(["crash", "leave", "restart"], in_ci=["crash"]))
 def test_job_stays_running_when_its_primary_goes_away(ending):
     offsets = {"a": 0, "b": 70_000, "c": -40_000}
     cluster = form_cluster("a", "b", "c", run_duration_ms=600_000, slots=2, clock_offset_ms=offsets, disks=True)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.requests import ActionResult, StartTask, StopTask
 from zhero._model.schema.values import TaskSpec
 
@@ -42,7 +43,7 @@ def test_restart_of_the_former_owner_does_not_undo_a_change_of_schedule_interval
     assert count_runs(cluster, 5_000) in (4, 5)
 
 
-@pytest.mark.parametrize("is_started_last", [True, False])
+@pytest.mark.parametrize("is_started_last", variants([True, False], in_ci=[True]))
 def test_restart_of_the_former_owner_does_not_undo_starting_or_stopping_a_schedule(is_started_last: bool) -> None:
     cluster = form_cluster("a", "b", specs=(TICK,), disks=True)
     owner, other = owner_and_other(cluster)
@@ -55,7 +56,7 @@ def test_restart_of_the_former_owner_does_not_undo_starting_or_stopping_a_schedu
     assert count_runs(cluster, 5_000) in ((4, 5) if is_started_last else (0,))
 
 
-@pytest.mark.parametrize("side", [0, 1])
+@pytest.mark.parametrize("side", variants([0, 1], in_ci=[1]))
 def test_changes_on_one_side_of_a_partition_survive_the_merge(side: int) -> None:
     cluster = form_cluster("a", "b", specs=(SLOW,))
     peer = owner_and_other(cluster)[side]

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import MAIL, SPECS, live_jobs, prepared, replace_node
+from tests.support.seeds import variants
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
 from zhero._core.failover.shard_merge import ShardMerge
 from zhero._core.shard import lineage
@@ -54,8 +55,8 @@ def start_workers(cluster: Cluster, *peers: Peer) -> None:
     cluster.run(5_000)
 
 
-@pytest.mark.parametrize("limits", [None, SMALL_STEPS], ids=["at once", "in chunks"])
-@pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize("limits", variants([None, SMALL_STEPS], in_ci=[None]), ids=["at once", "in chunks"])
+@pytest.mark.parametrize("delay_ms", variants([0, 2_000], in_ci=[2_000]), ids=["local queue", "delayed queue"])
 def test_finished_jobs_are_not_repeated_when_an_old_node_rejoins_entirely_new_members(
     delay_ms: int, limits: Limits | None
 ) -> None:

@@ -9,6 +9,7 @@ from operator import attrgetter
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.messages import HandoffAccepted, HandoffChunk, StartReplica
@@ -56,7 +57,7 @@ def run_counts(cluster: Cluster, jobs: list[JobId]) -> Counter[JobId]:
     return Counter(item.run.job for item in cluster.runs_of(jobs))
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_jobs_start_before_the_last_part_and_run_once(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
     set_slots(successor, 4)
@@ -65,7 +66,7 @@ def test_jobs_start_before_the_last_part_and_run_once(backups: int) -> None:
     assert held(source) == 0
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_source_is_killed_between_two_parts(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
     set_slots(successor, 4)
@@ -73,7 +74,7 @@ def test_source_is_killed_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_source_reaches_its_deadline_between_two_parts(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
     set_slots(successor, 4)
@@ -81,7 +82,7 @@ def test_source_reaches_its_deadline_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_successor_stops_between_two_parts(backups: int) -> None:
     cluster, _, successor, jobs = begin_handoff(backups)
     set_slots(successor, 4)
@@ -90,14 +91,14 @@ def test_successor_stops_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
-@pytest.mark.parametrize("backups", [0, 1, 2])
+@pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_successor_is_killed_between_two_parts(backups: int) -> None:
     cluster, _, successor, jobs = begin_handoff(backups)
     cluster.kill(successor.name)
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
-@pytest.mark.parametrize("backups", [1, 2])
+@pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, monkeypatch) -> None:
     monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster, _, successor, jobs = begin_handoff(backups)
@@ -140,7 +141,7 @@ def test_source_sends_its_remaining_chunks_before_it_leaves() -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
-@pytest.mark.parametrize("has_disks", [False, True])
+@pytest.mark.parametrize("has_disks", variants([False, True], in_ci=[True]))
 def test_entries_just_before_the_offer_cause_no_new_snapshot(has_disks: bool) -> None:
     cluster = form_cluster("a", "b", limits=small_parts(1), slots=0, disks=has_disks)
     source = cluster.peers["b"]

@@ -184,7 +184,7 @@ def test_number_of_crashes_caused_by_a_job_is_kept_after_the_primary_dies() -> N
     assert survivor.outcomes([job]) == {"crashed": 1}
 
 
-@pytest.mark.parametrize("victim", ["primary", "worker"])
+@pytest.mark.parametrize("victim", variants(["primary", "worker"], in_ci=["primary"]))
 def test_at_most_once_job_is_lost_when_its_worker_dies(victim: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
@@ -259,8 +259,11 @@ def test_child_jobs_of_a_broadcast_run_once_after_the_primary_is_killed() -> Non
     assert len(cluster.runs_of(parts)) == 3
 
 
-@pytest.mark.parametrize(("away_ms", "status"), [(1_500, Status.SUCCEEDED), (15_000, Status.LOST)])
-@pytest.mark.parametrize("after_ms", [0, 100])
+@pytest.mark.parametrize(
+    ("away_ms", "status"),
+    variants([(1_500, Status.SUCCEEDED), (15_000, Status.LOST)], in_ci=[(1_500, Status.SUCCEEDED)]),
+)
+@pytest.mark.parametrize("after_ms", variants([0, 100], in_ci=[100]))
 def test_child_job_survives_a_short_network_partition_but_not_a_long_partition(
     after_ms: int, away_ms: int, status: Status
 ) -> None:
@@ -462,8 +465,8 @@ def test_periodic_task_known_to_one_member_survives_takeover() -> None:
     assert len({started.run.number for started in occurrences}) == len(occurrences) >= 6
 
 
-@pytest.mark.parametrize("skew_ms", [-400_000, -1, 1, 400_000])
-@pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.parametrize("skew_ms", variants([-400_000, -1, 1, 400_000], in_ci=[-400_000]))
+@pytest.mark.parametrize("leaves", variants([False, True], in_ci=[True]))
 def test_clock_skew_does_not_shift_due_times_in_failover(skew_ms: int, leaves: bool) -> None:
     cluster = form_cluster(
         "a", "b", "c", run_duration_ms=5, clock_offset_ms={"b": skew_ms, "c": 2 * skew_ms}, specs=(TICK,)
@@ -634,7 +637,7 @@ def test_delayed_jobs_survive_if_the_new_owner_dies_while_loading_them(back: boo
     assert is_drained(cluster)
 
 
-@pytest.mark.parametrize("count", [3, 200])
+@pytest.mark.parametrize("count", variants([3, 200], in_ci=[200]))
 def test_jobs_survive_if_the_new_primary_dies_right_after_a_takeover(count: int) -> None:
     """The successor has a large shard, and a new backup that is still receiving its snapshot."""
     cluster = form_cluster("a", "b", "c", slots=0, limits=replace(TINY, chunk_bytes=20))

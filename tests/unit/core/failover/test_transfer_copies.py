@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
+from tests.support.seeds import variants
 from tests.unit.core.failover.test_mail_merge import accept, both_directions, heal, message, succeed
 from zhero._core.shard.shard import Shard
 from zhero._model.schema.constraints import LimitSpec
@@ -57,7 +58,7 @@ def save_and_suspend(peer: Peer, state: bytes) -> None:
 
 @both_directions
 @both_primaries
-@pytest.mark.parametrize("transfers_twice", [True, False])
+@pytest.mark.parametrize("transfers_twice", variants([True, False], in_ci=[True]))
 def test_checkpoint_of_the_other_side_survives(
     is_owner_first: bool, is_primary_first: bool, transfers_twice: bool
 ) -> None:
@@ -96,7 +97,7 @@ def test_changed_copy_does_not_revive_a_finished_job(is_owner_first: bool, is_pr
     assert unread(cluster) == [1, 2]
 
 
-@pytest.mark.parametrize("has_new_letter", [True, False])
+@pytest.mark.parametrize("has_new_letter", variants([True, False], in_ci=[True]))
 def test_repeated_transfer_of_a_finished_job_reports_only_its_new_letters(has_new_letter: bool) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=None, slots=0)
     owner, source = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)

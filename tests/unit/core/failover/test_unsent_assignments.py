@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.codec import values as codec
 from zhero._model.schema.limits import LARGE_BYTES
 from zhero._model.schema.requests import Leave
@@ -14,8 +15,8 @@ from zhero._model.schema.requests import Leave
 PARAMS = codec.encode({"data": bytes(LARGE_BYTES)}, "params")
 
 
-@pytest.mark.parametrize("task", ["t", "once"])
-@pytest.mark.parametrize("event", ["worker leaves", "worker dies", "primary leaves"])
+@pytest.mark.parametrize("task", variants(["t", "once"], in_ci=["t"]))
+@pytest.mark.parametrize("event", variants(["worker leaves", "worker dies", "primary leaves"], in_ci=["worker leaves"]))
 def test_job_that_waits_for_its_preload_uses_no_attempt(task: str, event: str) -> None:
     cluster = form_cluster("a", "b")
     primary, worker = cluster.peers.values()

@@ -5,6 +5,7 @@ import pickle
 import pytest
 
 from tests.support.engine_cluster import Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.engine.recovery import rebuild_shard
 from zhero._model.rules.erasures import Erasures
 from zhero._model.schema.journal import DiskFault, DiskUsage
@@ -88,7 +89,7 @@ def test_unfinished_scrub_is_due_after_each_restart_until_one_completes() -> Non
     assert not peer.disk.read().metadata.is_scrub_due
 
 
-@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("is_full", variants([False, True], in_ci=[True]))
 def test_scrub_that_the_disk_prevents_fails_and_is_repeated(is_full: bool) -> None:
     cluster = form_cluster("a", disks=True)
     peer, disk = cluster.peers["a"], cluster.peers["a"].engine.disk

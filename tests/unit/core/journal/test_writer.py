@@ -7,7 +7,7 @@ import random
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
-from tests.support.seeds import seeds_by_tier
+from tests.support.seeds import seeds_by_tier, variants
 from zhero._core.draining.deadlines import STOP_MS
 from zhero._core.engine.recovery import rebuild_shard
 from zhero._model.schema.constraints import LimitSpec
@@ -44,7 +44,7 @@ def restarted(cluster: Cluster, name: str = "a", run_duration_ms: int | None = 5
     return peer
 
 
-@pytest.mark.parametrize("is_script", [True, False])
+@pytest.mark.parametrize("is_script", variants([True, False], in_ci=[True]))
 def test_ready_jobs_are_left_in_an_explicitly_configured_journal_at_shutdown(is_script: bool) -> None:
     """With a configured journal, the ready jobs are left for the next node."""
     cluster = form_cluster("a", run_duration_ms=50, limits=LIMITS if is_script else None, disks=True)
@@ -133,7 +133,7 @@ def test_primary_accepts_jobs_while_the_disk_of_its_only_backup_has_failed() -> 
     assert restarted(cluster, "b").outcomes([job], 120_000) == {"succeeded": 1}
 
 
-@pytest.mark.parametrize(("task", "waits"), [("t", False), ("once", True)])
+@pytest.mark.parametrize(("task", "waits"), variants([("t", False), ("once", True)], in_ci=[("t", False)]))
 def test_nodes_with_failed_disks_wait_only_for_runs_that_cannot_restart(task: str, waits: bool) -> None:
     cluster = form_cluster("a", "b", run_duration_ms=10_000, disks=True)
     cluster.peers["a"].put(task)
@@ -157,7 +157,7 @@ def test_no_job_starts_while_a_full_disk_takes_no_write() -> None:
     assert len(cluster.runs_of(jobs)) < 50
 
 
-@pytest.mark.parametrize("fault", [DiskFault.EXHAUSTED, DiskFault.FAILED])
+@pytest.mark.parametrize("fault", variants([DiskFault.EXHAUSTED, DiskFault.FAILED], in_ci=[DiskFault.EXHAUSTED]))
 def test_call_does_not_wait_for_a_restart_that_the_disk_holds_up(fault) -> None:
     cluster = form_cluster("a", "b", disks=True)
     cluster.peers["a"].put("t", delay_ms=60_000)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
+from tests.support.seeds import variants
 from zhero._core.membership.founding import UNRESOLVED
 from zhero._core.membership.joining import ABSENT_SEED_RETRY_MS
 from zhero._model.schema.events import Joined, SeedsSilent
@@ -40,7 +41,7 @@ def have_joined(*peers: Peer) -> bool:
     return all(peer.engine.status.has_joined for peer in peers)
 
 
-@pytest.mark.parametrize("latency_ms", [1, 30, 200])
+@pytest.mark.parametrize("latency_ms", variants([1, 30, 200], in_ci=[30]))
 def test_new_cluster_starts_quickly_with_one_founder_if_all_seeds_answer(latency_ms: int) -> None:
     cluster = Cluster(WITH_JOIN)
     cluster.latency_ms = latency_ms
@@ -84,7 +85,9 @@ def test_younger_node_founds_the_cluster_if_the_oldest_one_dies() -> None:
     assert founders(*others) == ["b"]
 
 
-@pytest.mark.parametrize("obstacle", [UNRESOLVED + "tcp://jobs:1", "tcp://stale:1"])
+@pytest.mark.parametrize(
+    "obstacle", variants([UNRESOLVED + "tcp://jobs:1", "tcp://stale:1"], in_ci=[UNRESOLVED + "tcp://jobs:1"])
+)
 def test_cluster_starts_as_soon_as_the_name_lists_only_starting_nodes(obstacle: str) -> None:
     cluster = Cluster(WITH_JOIN)
     a, b = cluster.start("a", "stale"), cluster.start("b", "stale")
@@ -96,7 +99,11 @@ def test_cluster_starts_as_soon_as_the_name_lists_only_starting_nodes(obstacle: 
     assert founders(a, b) == ["a"]
 
 
-@pytest.mark.parametrize(("seed", "answered_seed"), [("proxy", "tcp://proxy:1"), ("b", "")], ids=["proxy", "request"])
+@pytest.mark.parametrize(
+    ("seed", "answered_seed"),
+    variants([("proxy", "tcp://proxy:1"), ("b", "")], in_ci=[("proxy", "tcp://proxy:1")]),
+    ids=["proxy", "request"],
+)
 def test_answer_counts_for_the_address_that_was_asked(seed: str, answered_seed: str) -> None:
     cluster = Cluster(WITH_JOIN)
     a, b = cluster.start("a", seed), cluster.start("b", "absent")

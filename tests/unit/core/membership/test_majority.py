@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.seeds import variants
 from zhero import __version__
 from zhero._core.effects.buffer import EffectBuffer
 from zhero._core.membership.majority import Majority
@@ -235,7 +236,7 @@ def test_jobs_survive_when_their_primary_restarts_without_a_journal() -> None:
     assert [peer.is_owner for peer in cluster.peers.values() if peer.running].count(True) == 1
 
 
-@pytest.mark.parametrize("mode", ["majority", "available"])
+@pytest.mark.parametrize("mode", variants(["majority", "available"], in_ci=["majority"]))
 def test_first_node_to_restart_waits_for_peers_only_in_majority_mode(mode: str) -> None:
     limits = Limits(majority=mode == "majority")
     cluster = form_cluster("a", "b", "c", limits=limits, disks=True, run_duration_ms=None)
@@ -354,7 +355,7 @@ def start_recovery_node(cluster: Cluster, name: str, seed: str) -> Peer:
     return cluster.start(f"{name}-journal", seed, disk=cluster.peers[name].disk, slots=0, is_recovery_node=True)
 
 
-@pytest.mark.parametrize("quorum", [0, 2])
+@pytest.mark.parametrize("quorum", variants([0, 2], in_ci=[2]))
 def test_recovery_node_gives_a_minority_no_quorum(quorum: int) -> None:
     cluster = form_cluster(*"abcd", limits=Limits(majority=True, quorum=quorum), disks=True)
     cluster.kill("d")

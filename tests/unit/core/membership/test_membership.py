@@ -83,8 +83,8 @@ def test_node_joining_through_one_seed_learns_all_members() -> None:
     assert [status.join_number for status in late.engine.status.members(cluster.now_ms)] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("has_disk", [False, True])
-@pytest.mark.parametrize("seeds", ["a", "silent a"])
+@pytest.mark.parametrize("has_disk", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("seeds", variants(["a", "silent a"], in_ci=["a"]))
 def test_new_member_starts_a_queued_job_immediately_after_joining(seeds: str, has_disk: bool) -> None:
     cluster = Cluster()
     primary = cluster.start("a", slots=0, has_disk=has_disk)
@@ -158,7 +158,7 @@ def test_members_learn_which_tasks_another_member_defines() -> None:
 # --- failure detection ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.parametrize("size", variants([2, 3, 5], in_ci=[3]))
 def test_killed_node_is_declared_dead_within_half_a_second(size: int) -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(size)]
@@ -190,8 +190,8 @@ def test_member_stays_alive_if_another_member_can_still_connect_to_it() -> None:
     assert a.member_names == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("size", [2, 3])
-@pytest.mark.parametrize("span_ms", [100, 900])
+@pytest.mark.parametrize("size", variants([2, 3], in_ci=[3]))
+@pytest.mark.parametrize("span_ms", variants([100, 900], in_ci=[900]))
 def test_no_member_is_declared_dead_when_a_firewall_briefly_refuses_connections(size: int, span_ms: int) -> None:
     """While firewall rules are reloaded, connections break and new ones are refused."""
     cluster = Cluster()
@@ -213,7 +213,7 @@ def test_no_member_is_declared_dead_when_a_firewall_briefly_refuses_connections(
         assert peer.events_of(PeerDied) == []
 
 
-@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("size", variants([2, 3], in_ci=[3]))
 def test_node_killed_on_another_host_is_detected_in_about_a_second(size: int) -> None:
     cluster = Cluster()
     cluster.is_one_host = False
@@ -251,7 +251,10 @@ def test_messages_in_same_frame_as_join_request_are_handled() -> None:
     assert a.member_names == ["a", "b", "c"]
 
 
-@pytest.mark.parametrize("text", ["c\n! died a", "\x1b[31mc", "c\u2028d", "c" * (MEMBER_TEXT_MAX_LENGTH + 1)])
+@pytest.mark.parametrize(
+    "text",
+    variants(["c\n! died a", "\x1b[31mc", "c\u2028d", "c" * (MEMBER_TEXT_MAX_LENGTH + 1)], in_ci=["c\n! died a"]),
+)
 def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> None:
     cluster = Cluster()
     cluster.faulty.update("bc")
@@ -270,8 +273,10 @@ def test_member_with_unprintable_or_overlong_text_is_not_admitted(text: str) -> 
     assert sum(isinstance(event, PeerMisbehaved) for event in a.events) >= 2
 
 
-@pytest.mark.parametrize("number", [-1, NUMBER_MAX + 1, 2**63, 2**64 - 1])
-@pytest.mark.parametrize("field", ["join_number", "refute_count", "boot", "rejoin_count", "pid"])
+@pytest.mark.parametrize("number", variants([-1, NUMBER_MAX + 1, 2**63, 2**64 - 1], in_ci=[-1]))
+@pytest.mark.parametrize(
+    "field", variants(["join_number", "refute_count", "boot", "rejoin_count", "pid"], in_ci=["join_number"])
+)
 def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int) -> None:
     cluster = Cluster()
     cluster.faulty.update("bc")
@@ -299,7 +304,9 @@ def test_member_with_out_of_range_number_is_not_admitted(field: str, number: int
     assert a.engine.network.make_heartbeat(cluster.now_ms).messages
 
 
-@pytest.mark.parametrize("field", ["join_number", "slots", "busy", "age_ms", "at_ms", "full_percent"])
+@pytest.mark.parametrize(
+    "field", variants(["join_number", "slots", "busy", "age_ms", "at_ms", "full_percent"], in_ci=["join_number"])
+)
 def test_heartbeat_with_out_of_range_number_is_rejected(field: str) -> None:
     cluster, a, b, _ = three()
     cluster.faulty.add("b")
@@ -618,8 +625,8 @@ def test_node_that_left_raises_no_alarm_while_its_process_continues(later, major
     assert a.events_of(Rejoined) == b.events_of(Rejoined) == []
 
 
-@pytest.mark.parametrize("reuses", ["node id", "address"])
-@pytest.mark.parametrize("misses_announcement", [False, True])
+@pytest.mark.parametrize("reuses", variants(["node id", "address"], in_ci=["node id"]))
+@pytest.mark.parametrize("misses_announcement", variants([False, True], in_ci=[True]))
 def test_member_that_misses_a_leave_does_not_declare_a_death_when_the_successor_joins(reuses, misses_announcement):
     cluster, a, b, c = three()
     cluster.cut("c", "b")
@@ -806,7 +813,7 @@ def test_node_that_shuts_down_while_joining_is_not_declared_dead() -> None:
     assert [candidate.member.name for candidate in peers[0].events_of(PeerLeft)] == ["brief"]
 
 
-@pytest.mark.parametrize("state", [MemberState.LEFT, MemberState.DEAD])
+@pytest.mark.parametrize("state", variants([MemberState.LEFT, MemberState.DEAD], in_ci=[MemberState.LEFT]))
 def test_late_member_list_does_not_revive_an_earlier_incarnation(state: MemberState) -> None:
     cluster = Cluster()
     a, b = cluster.start("a"), cluster.start("b", "a")

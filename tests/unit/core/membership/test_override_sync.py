@@ -10,6 +10,7 @@ from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_o
 from tests.support.exports import other_than_owner
 from tests.support.limits import WORKS_MS, max_concurrency, params_for
 from tests.support.overrides import CHARGE, SYNC, key, listing, running_values, set_for_customers, stored
+from tests.support.seeds import variants
 from zhero._model.schema.events import PeerMisbehaved
 from zhero._model.schema.limits import OVERRIDES_PAGE_COUNT
 from zhero._model.schema.messages import Frame
@@ -98,7 +99,7 @@ def test_next_owner_enforces_the_override() -> None:
     assert concurrency(peer, "sync") == 3
 
 
-@pytest.mark.parametrize("ending", ["stop", "kill"])
+@pytest.mark.parametrize("ending", variants(["stop", "kill"], in_ci=["stop"]))
 def test_overrides_outlast_the_last_node_that_a_deploy_replaces(ending: str) -> None:
     cluster = cluster_of("a")
     set_for_customers(cluster.peers["a"], 600)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
+from tests.support.seeds import variants
 from zhero._model.schema.events import PeerUnreachable
 from zhero._model.schema.limits import JOIN_TIMEOUT_MS, Limits
 from zhero._model.schema.requests import ClusterStatus, GetStats, GetStatus, Stats
@@ -34,7 +35,10 @@ def with_hidden_node(limits: Limits) -> tuple[Cluster, Peer, Peer]:
     return cluster, a, b
 
 
-@pytest.mark.parametrize(("timeout_ms", "within_ms"), [(JOIN_TIMEOUT_MS, 15_000), (500, 100_000)])
+@pytest.mark.parametrize(
+    ("timeout_ms", "within_ms"),
+    variants([(JOIN_TIMEOUT_MS, 15_000), (500, 100_000)], in_ci=[(JOIN_TIMEOUT_MS, 15_000)]),
+)
 def test_unreachable_node_is_reported_once_and_all_members_show_it(timeout_ms: int, within_ms: int) -> None:
     cluster, a, b = with_hidden_node(Limits(join_timeout_ms=timeout_ms))
     cluster.until(lambda: bool(reports(a)), within_ms)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.events import PeerJoined, PeerMisbehaved, PeerOutdated, Rejoined
 from zhero._model.schema.gossip import MemberUpdates, SyncMembers
 from zhero._model.schema.ids import NodeId
@@ -59,8 +60,8 @@ def assert_names_upgrade_path(reply: Message) -> None:
     assert len(reply.reason) <= UNTRUSTED_MAX_LENGTH  # zhero 0.2.0 has the same limit, and cuts off the rest
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0.dev0", "0.4.0.dev0", "0.4.0"])
-@pytest.mark.parametrize("join_number", [0, 1], ids=["starting", "member of another cluster"])
+@pytest.mark.parametrize("version", variants(["0.1.0", "0.2.0", "0.3.0.dev0", "0.4.0.dev0", "0.4.0"], in_ci=["0.1.0"]))
+@pytest.mark.parametrize("join_number", variants([0, 1], in_ci=[1]), ids=["starting", "member of another cluster"])
 def test_member_rejects_an_outdated_node_and_reports_it_once(version: str, join_number: int) -> None:
     peer, old = form_cluster("a").peers["a"], update_of("old", version, join_number=join_number)
     request = SyncMembers([old, update_of("other", "0.5.0.dev0")], wants_reply=True)
@@ -72,7 +73,9 @@ def test_member_rejects_an_outdated_node_and_reports_it_once(version: str, join_
     assert peer.events_of(PeerOutdated) == [PeerOutdated(old.member, is_fatal=False)]
 
 
-@pytest.mark.parametrize("version", ["0.5.0.dev0", "0.5.0", "0.10.0", "0.20.1", "0.30.0", "1.0.0"])
+@pytest.mark.parametrize(
+    "version", variants(["0.5.0.dev0", "0.5.0", "0.10.0", "0.20.1", "0.30.0", "1.0.0"], in_ci=["0.5.0.dev0"])
+)
 def test_member_admits_later_releases(version: str) -> None:
     peer, new = form_cluster("a").peers["a"], update_of("new", version, join_number=0)
     receive(peer, new.member.incarnation, SyncMembers([new], wants_reply=True))
@@ -98,7 +101,7 @@ def test_refused_node_cannot_declare_a_member_dead() -> None:
     assert not peer.events_of(Rejoined)
 
 
-@pytest.mark.parametrize("kind", [MemberUpdates, SyncMembers])
+@pytest.mark.parametrize("kind", variants([MemberUpdates, SyncMembers], in_ci=[MemberUpdates]))
 def test_member_ignores_only_the_gossip_about_an_outdated_node(kind: type[Message]) -> None:
     a, b = form_cluster("a", "b").peers.values()
     updates = [MemberUpdate(b.engine.status.me, MemberState.ALIVE, 0, 2), OLD, update_of("new", "0.5.0.dev0")]
@@ -107,7 +110,9 @@ def test_member_ignores_only_the_gossip_about_an_outdated_node(kind: type[Messag
     assert a.events_of(PeerOutdated) == [PeerOutdated(OLD.member, is_fatal=False)]
 
 
-@pytest.mark.parametrize("is_gossip", [False, True], ids=["outdated seed", "seed with an outdated member"])
+@pytest.mark.parametrize(
+    "is_gossip", variants([False, True], in_ci=[True]), ids=["outdated seed", "seed with an outdated member"]
+)
 def test_starting_node_neither_joins_nor_founds_a_cluster(is_gossip: bool) -> None:
     cluster = Cluster()
     peer = cluster.start("a", "old", "seed")
@@ -143,7 +148,7 @@ def test_node_that_gives_up_withdraws_from_all_listed_members() -> None:
     assert member.member_names == ["member"]
 
 
-@pytest.mark.parametrize("state", [MemberState.DEAD, MemberState.LEFT])
+@pytest.mark.parametrize("state", variants([MemberState.DEAD, MemberState.LEFT], in_ci=[MemberState.DEAD]))
 def test_outdated_node_that_is_gone_does_not_prevent_joining(state: MemberState) -> None:
     peer, seed = Cluster().start("a", "seed"), update_of("seed", "0.5.0.dev0")
     receive(
@@ -163,7 +168,7 @@ def test_outdated_client_is_rejected(hello: Hello) -> None:
     assert [event.peer for event in peer.events_of(PeerMisbehaved)] == [OLD.member.incarnation]
 
 
-@pytest.mark.parametrize("release", ["0.5.0.dev0", "0.6.0", "0.30.0"])
+@pytest.mark.parametrize("release", variants(["0.5.0.dev0", "0.6.0", "0.30.0"], in_ci=["0.5.0.dev0"]))
 def test_supported_client_is_welcomed(release: str) -> None:
     peer = form_cluster("a").peers["a"]
     assert [type(reply) for reply in replies_to(peer, OLD.member, Hello(True, release))] == [Welcome]

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, T, form_cluster
 from tests.support.replication import backup_names, backup_of, cluster_with_slotless_primary
+from tests.support.seeds import variants
 from zhero._model.schema.entries import Done, Put
 from zhero._model.schema.events import Degraded, PeerDied
 from zhero._model.schema.ids import JobId
@@ -476,7 +477,7 @@ def test_jobs_are_refused_when_the_backup_reaches_its_byte_limit() -> None:
     assert isinstance(a.answer, Refused)
 
 
-@pytest.mark.parametrize("kind", ["delayed", "own"])
+@pytest.mark.parametrize("kind", variants(["delayed", "own"], in_ci=["delayed"]))
 def test_chunked_snapshot_is_consistent_while_jobs_change(kind: str) -> None:
     cluster = form_cluster("a", run_duration_ms=20, limits=Limits(at_once_count=5, chunk_bytes=100))
     a = cluster.peers["a"]

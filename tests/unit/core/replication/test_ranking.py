@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
 from tests.support.pods import add_node, backups_of, job_count, settle
+from tests.support.seeds import variants
 from zhero._core.replication.ranking import AVOID_MS, SILENT_MS, STALLED_MS
 from zhero._model.schema.events import PeerDied
 from zhero._model.schema.limits import Limits
@@ -259,8 +260,8 @@ def test_stalled_member_gets_its_replica_back_once_it_responds_again() -> None:
     cluster.until(lambda: backups_of(web) == ["disk"])
 
 
-@pytest.mark.parametrize("workers", [1, 2, 4])
-@pytest.mark.parametrize("phase_ms", [0, 170, 340])
+@pytest.mark.parametrize("workers", variants([1, 2, 4], in_ci=[2]))
+@pytest.mark.parametrize("phase_ms", variants([0, 170, 340], in_ci=[170]))
 def test_one_of_two_hosts_is_declared_dead_within_the_time_of_the_profile(workers: int, phase_ms: int) -> None:
     cluster = two_hosts(workers)
     cluster.run(phase_ms)

@@ -4,6 +4,7 @@ import msgpack
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.shard.external_ids import ExternalIds
 from zhero._model.codec.celery_ids import CELERY_IDS
 from zhero._model.schema.limits import UNPACKED_BYTES
@@ -34,8 +35,8 @@ def test_finished_jobs_leave_the_index():
     assert len(index) < 10
 
 
-@pytest.mark.parametrize("delay_ms", [0, 60_000])
-@pytest.mark.parametrize("event", ["none", "leave", "kill"])
+@pytest.mark.parametrize("delay_ms", variants([0, 60_000], in_ci=[60_000]))
+@pytest.mark.parametrize("event", variants(["none", "leave", "kill"], in_ci=["none"]))
 def test_lookup_examines_only_the_indexed_job_also_after_it_has_moved(event, delay_ms):
     cluster = form_cluster("a", "b", "c", run_duration_ms=30_000)
     primary = next(peer for peer in cluster.peers.values() if peer.is_owner)

@@ -154,7 +154,7 @@ def test_cancelled_job_releases_its_permit() -> None:
     assert peer.outcomes(jobs) == {"cancelled": 2, "succeeded": 2}
 
 
-@pytest.mark.parametrize("victim_role", ["owner", "other"])
+@pytest.mark.parametrize("victim_role", variants(["owner", "other"], in_ci=["owner"]))
 def test_permits_of_a_dead_member_are_released(victim_role: str) -> None:
     cluster = cluster_with(THREE, works_ms=200)
     owner = next(name for name, peer in cluster.peers.items() if peer.is_owner)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster
+from tests.support.seeds import variants
 from zhero._core.shard.ready import LOWER_PRIORITY_EVERY
 from zhero._core.shard.reservations import PASSES_MAX_COUNT, RESERVATION_MIN_MS
 from zhero._model.schema.constraints import LimitSpec
@@ -15,10 +16,12 @@ from zhero._model.schema.values import TaskSpec
 DATABASE, API = LimitSpec("database", 1), LimitSpec("api", 1)
 
 
-@pytest.mark.parametrize("priority", [-1, 1])
-@pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("second_need", ["slot", "limit"])
-@pytest.mark.parametrize("limit", [DATABASE, replace(DATABASE, per="host")], ids=["cluster", "host"])
+@pytest.mark.parametrize("priority", variants([-1, 1], in_ci=[-1]))
+@pytest.mark.parametrize("is_remote", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("second_need", variants(["slot", "limit"], in_ci=["slot"]))
+@pytest.mark.parametrize(
+    "limit", variants([DATABASE, replace(DATABASE, per="host")], in_ci=[DATABASE]), ids=["cluster", "host"]
+)
 def test_job_starts_although_its_needs_are_never_free_together(limit, second_need, is_remote, priority):
     queue, others = ("video", ()) if second_need == "slot" else ("default", (API,))
     specs = (
@@ -59,10 +62,13 @@ def test_reservation_ends_if_its_job_does_not_start(ending):
     assert node.started_jobs == [others[others.index(other) + 2]]
 
 
-@pytest.mark.parametrize("offset_ms", [45, 145])
+@pytest.mark.parametrize("offset_ms", variants([45, 145], in_ci=[145]))
 @pytest.mark.parametrize(
     "needs",
-    [{"queue": "video"}, {"limits": (DATABASE,)}, {"limits": (replace(DATABASE, per="host"),)}],
+    variants(
+        [{"queue": "video"}, {"limits": (DATABASE,)}, {"limits": (replace(DATABASE, per="host"),)}],
+        in_ci=[{"queue": "video"}],
+    ),
     ids=["slot", "limit", "host"],
 )
 def test_unrelated_jobs_do_not_use_up_the_turn_of_a_lower_priority(needs, offset_ms):

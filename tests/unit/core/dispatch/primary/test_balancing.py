@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.dispatch.primary.balancing import PoolUsage
 
 QUEUES = {"default": 2, "video": 1}
@@ -23,7 +24,12 @@ def remembered(usage: PoolUsage) -> int:
     return sum(map(len, usage._pool_by_job.values()))
 
 
-@pytest.mark.parametrize("peers", [{"a": {"queues": QUEUES}}, {"a": {"slots": 0}, "b": {"queues": QUEUES}}])
+@pytest.mark.parametrize(
+    "peers",
+    variants(
+        [{"a": {"queues": QUEUES}}, {"a": {"slots": 0}, "b": {"queues": QUEUES}}], in_ci=[{"a": {"queues": QUEUES}}]
+    ),
+)
 def test_finished_jobs_are_forgotten_on_a_worker_that_is_never_busy(peers):
     cluster = Cluster()
     for name, options in peers.items():

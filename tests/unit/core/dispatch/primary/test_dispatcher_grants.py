@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.requests import Accepted, AwaitResult
 from zhero._model.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from zhero._model.schema.values import TaskSpec
 
 
-@pytest.mark.parametrize("starts", [1, 5])
+@pytest.mark.parametrize("starts", variants([1, 5], in_ci=[5]))
 def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None:
     spec = TaskSpec(f"{TAKE_TASK_PREFIX}api", limits=(LimitSpec("api", starts=starts, per_ms=1_000),))
     cluster = form_cluster("a", "b", specs=(spec,))

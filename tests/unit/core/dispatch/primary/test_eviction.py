@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
+from tests.support.seeds import variants
 from zhero._core.dispatch.workflows import runner as flows
 from zhero._core.dispatch.workflows.graph import WorkflowGraph
 from zhero._core.dispatch.workflows.runner import WINDOW_BYTES
@@ -140,7 +141,8 @@ def test_jobs_that_fail_on_a_full_node_are_kept_without_their_tracebacks() -> No
 
 
 @pytest.mark.parametrize(
-    ("primary_max_bytes", "backup_max_bytes"), [(MAX_BYTES, 100 * MAX_BYTES), (2 * MAX_BYTES, 300_000)]
+    ("primary_max_bytes", "backup_max_bytes"),
+    variants([(MAX_BYTES, 100 * MAX_BYTES), (2 * MAX_BYTES, 300_000)], in_ci=[(MAX_BYTES, 100 * MAX_BYTES)]),
 )
 def test_replica_follows_the_evictions_of_its_primary(primary_max_bytes: int, backup_max_bytes: int) -> None:
     cluster = start_cluster("a", limits=Limits(jobs_max_bytes=primary_max_bytes))

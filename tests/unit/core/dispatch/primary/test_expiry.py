@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._core.dispatch.primary.expiry import EXPIRED_PER_ITERATION
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
 from zhero._model.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryFailedJob
@@ -51,7 +52,7 @@ def test_paused_job_expires_on_time_under_a_new_primary_with_another_clock():
     assert 10_000 <= cluster.now_ms - enqueued_at_ms < 10_100
 
 
-@pytest.mark.parametrize("fault", ["kill", "stop"])
+@pytest.mark.parametrize("fault", variants(["kill", "stop"], in_ci=["kill"]))
 def test_job_that_has_started_in_time_runs_again_after_its_deadline(fault):
     cluster = form_cluster("a", "b", "c", run_duration_ms=8_000, specs=(CODE,))
     jobs = cluster.peers["a"].put("send_code")

@@ -11,6 +11,7 @@ from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster, form_cluster
 from tests.support.limits import params_for
 from tests.support.restarts import crash, restart
+from tests.support.seeds import variants
 from zhero._core.dispatch.primary.limit_pauses import limits_to_pause
 from zhero._core.journal import writer
 from zhero._model.codec.values import encode
@@ -135,8 +136,8 @@ def test_any_member_can_see_and_lift_a_pause_after_a_failover() -> None:
     assert peer.outcomes(jobs) == {"succeeded": 1}
 
 
-@pytest.mark.parametrize("compacts", [False, True])
-@pytest.mark.parametrize("is_lifted", [False, True])
+@pytest.mark.parametrize("compacts", variants([False, True], in_ci=[True]))
+@pytest.mark.parametrize("is_lifted", variants([False, True], in_ci=[True]))
 def test_pause_and_resume_survive_a_restart(is_lifted: bool, compacts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if compacts:
         monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, Cluster, Peer, T
+from tests.support.seeds import variants
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.events import QueueUnserved
 from zhero._model.schema.messages import AssignJobs, NoWork, ReturnJobs, WindowUpdate
@@ -36,7 +37,7 @@ def running(cluster, task):
     return Counter(peer.name for peer in peers for run in peer.executing.values() if run.header.task == task)
 
 
-@pytest.mark.parametrize("primary", ["a", "b"])
+@pytest.mark.parametrize("primary", variants(["a", "b"], in_ci=["a"]))
 def test_full_queue_does_not_delay_another_queue(primary):
     queues = {"queues": {"default": 2, "video": 1}}
     cluster = cluster_of([T, VIDEO], a=queues, b=queues)
@@ -89,7 +90,7 @@ def test_unserved_queue_is_reported_once_and_runs_when_a_node_serves_it():
     assert cluster.runs_by_peer(jobs) == {"c": 3}
 
 
-@pytest.mark.parametrize(("slots", "reports_count"), [(0, 1), (1, 0)])
+@pytest.mark.parametrize(("slots", "reports_count"), variants([(0, 1), (1, 0)], in_ci=[(0, 1)]))
 def test_queue_is_not_reported_until_the_executor_has_offered_its_slots(slots, reports_count):
     cluster = Cluster()
     a = cluster.peers["a"] = Peer(cluster, "a", [], cluster.now_ms)
@@ -168,7 +169,7 @@ def gpu_jobs(cluster):
     return running(cluster, "train") + running(cluster, "render")
 
 
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("count", variants([1, 3], in_ci=[3]))
 def test_limit_per_host_counts_the_nodes_of_a_host_together(count):
     cluster = cluster_of(gpu_tasks("host", count), 30, **HOSTS)
     jobs = cluster.peers["b"].put("train", 30) + cluster.peers["c"].put("render", 30)
@@ -193,7 +194,7 @@ def test_limit_per_node_counts_each_process_and_leaves_the_other_slots_usable():
     assert len(cluster.sent(WindowUpdate) + cluster.sent(NoWork)) == message_count
 
 
-@pytest.mark.parametrize("victim", "abcd")
+@pytest.mark.parametrize("victim", variants("abcd", in_ci=["a"]))
 def test_limit_per_host_holds_after_a_kill(victim):
     cluster = cluster_of(gpu_tasks("host", 1), **HOSTS)
     cluster.peers["b"].put("train", 10)

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
+from tests.support.seeds import variants
 from zhero._model.codec.values import encode
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.messages import AssignJobs
@@ -28,8 +29,10 @@ def sent_params(cluster):
     return [run.params for message in messages for run in message.runs]
 
 
-@pytest.mark.parametrize("count", [1, 10])
-@pytest.mark.parametrize(("params", "sent"), [(LARGE, b""), (SMALL, SMALL)], ids=["large", "small"])
+@pytest.mark.parametrize("count", variants([1, 10], in_ci=[10]))
+@pytest.mark.parametrize(
+    ("params", "sent"), variants([(LARGE, b""), (SMALL, SMALL)], in_ci=[(LARGE, b"")]), ids=["large", "small"]
+)
 def test_backup_reads_large_arguments_from_its_replica(params, sent, count):
     cluster, primary, worker = primary_and_worker()
     assert primary.outcomes(primary.put("t", count, params=params)) == {"succeeded": count}

@@ -331,7 +331,7 @@ def test_only_suspensions_that_outlast_the_crash_delay_reset_the_deaths(
     check_deaths(pods, suspend, delay_count=0 if recovers else 2)
 
 
-@pytest.mark.parametrize("names", ["abc", "cab", "bca"])
+@pytest.mark.parametrize("names", variants(["abc", "cab", "bca"], in_ci=["abc"]))
 def test_first_rerun_avoids_the_last_copy_of_the_delayed_queue(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=RUN_MS)
     (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]

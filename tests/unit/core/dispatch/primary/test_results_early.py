@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.seeds import variants
 from zhero._core.dispatch.primary.results import EARLY_REPORT_MS
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.messages import Frame, ReportsAcked, RunsFinished, ShardMoved
@@ -103,7 +104,7 @@ def test_successor_keeps_its_own_early_result() -> None:
     assert not successor.engine._parts.worker.assignments.unacked_reports
 
 
-@pytest.mark.parametrize("is_gated", [True, False])
+@pytest.mark.parametrize("is_gated", variants([True, False], in_ci=[True]))
 def test_result_of_a_waiting_job_is_kept_until_the_gate_opens(is_gated: bool) -> None:
     cluster = idle_cluster()
     successor, worker = cluster.peers["successor"], cluster.peers["worker"]

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, StartedRun, T, form_cluster
+from tests.support.seeds import variants
 from zhero._model.schema.values import TaskSpec
 
 TICK_ALL = replace(TICK, scope="all")
@@ -40,7 +41,7 @@ def test_twenty_nodes_starting_together_share_one_schedule() -> None:
     )
 
 
-@pytest.mark.parametrize("has_task", [False, True])
+@pytest.mark.parametrize("has_task", variants([False, True], in_ci=[True]))
 def test_other_workers_run_a_periodic_task_that_the_owner_cannot_run(has_task: bool) -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     first = owner(cluster)

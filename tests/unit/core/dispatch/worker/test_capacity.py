@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer
+from tests.support.seeds import variants
 from zhero import __version__
 from zhero._model.schema.messages import WindowUpdate
 from zhero._model.schema.values import TaskSpec
@@ -27,7 +28,7 @@ def set_full_tasks(worker: Peer, full_tasks: dict[str, int]) -> None:
     worker.do(partial(worker.engine.executor.set_full_tasks, full_tasks))
 
 
-@pytest.mark.parametrize("caller", ["primary", "worker"])
+@pytest.mark.parametrize("caller", variants(["primary", "worker"], in_ci=["primary"]))
 def test_jobs_of_a_full_task_wait_in_order_until_there_is_room(caller: str) -> None:
     cluster, primary, worker = primary_and_full_worker()
     jobs = cluster.peers[caller].put("full", 20)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
+from tests.support.seeds import variants
 from zhero._model.schema.messages import ReturnJobs
 
 SLOTS, RUN_MS, LATENCY_MS = 8, 50, 100
@@ -29,7 +30,7 @@ def full_worker(primary_count: int, *, stagger_ms: int = 0) -> tuple[Cluster, li
     return cluster, primaries, worker
 
 
-@pytest.mark.parametrize("stagger_ms", [0, 7], ids=["freed together", "freed one by one"])
+@pytest.mark.parametrize("stagger_ms", variants([0, 7], in_ci=[7]), ids=["freed together", "freed one by one"])
 def test_worker_that_was_full_refills_every_slot_in_each_round_trip(stagger_ms: int) -> None:
     cluster, (primary,), _ = full_worker(1, stagger_ms=stagger_ms)
     jobs = primary.put("t", 200)

@@ -10,6 +10,7 @@ import pytest
 from tests.support.engine_cluster import WRITE_DURATION_MS, Peer
 from tests.support.replication import backup_of, cluster_with_slotless_primary
 from tests.support.restarts import crash, restart
+from tests.support.seeds import variants
 from zhero._model.schema.effects import Send, Start
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.journal import DiskFault
@@ -25,7 +26,7 @@ def executor_jobs(peer: Peer) -> list[JobId]:
     return [run.job for run in peer.runs]
 
 
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("count", variants([1, 3], in_ci=[3]))
 def test_worker_starts_a_job_as_soon_as_the_job_is_in_its_journal(count: int) -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t", count)
@@ -50,7 +51,7 @@ def test_worker_acknowledges_replication_before_starting_the_job() -> None:
     assert isinstance(started, Start)
 
 
-@pytest.mark.parametrize("slow", ["a", "b"])
+@pytest.mark.parametrize("slow", variants(["a", "b"], in_ci=["a"]))
 def test_caller_gets_no_reply_until_primary_and_backup_have_written_their_journals(slow: str) -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True)
     cluster.peers[slow].write_duration_ms = SLOW_MS
@@ -157,7 +158,7 @@ def test_worker_that_leaves_during_a_journal_write_does_not_start_the_job() -> N
     assert cluster.runs_by_peer(jobs) == {"a": 1}
 
 
-@pytest.mark.parametrize("is_same_primary", [True, False])
+@pytest.mark.parametrize("is_same_primary", variants([True, False], in_ci=[True]))
 def test_waiting_job_holds_back_only_the_later_jobs_of_its_own_primary(is_same_primary: bool) -> None:
     cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False

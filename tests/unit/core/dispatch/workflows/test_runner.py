@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
+from tests.support.seeds import variants
 from zhero._core.dispatch.workflows.runner import STEPS_PER_ITERATION
 from zhero._model.codec.records import packer
 from zhero._model.codec.splicing import VALUES
@@ -32,21 +33,24 @@ from zhero._model.schema.workflows import StepInput, StepSpec
 
 @pytest.mark.parametrize(
     ("steps", "refusal"),
-    [
-        ([], Refusal.PARAMS_INVALID),
-        ([step(1, task="nobody_has_this")], Refusal.UNKNOWN_TASK),
-        ([step(1, task="all")], Refusal.PARAMS_INVALID),
-        ([step(1, task="tick")], Refusal.PARAMS_INVALID),
-        ([step(1, task=WORKFLOW_TASK)], Refusal.PARAMS_INVALID),
-        ([step(1, 2), step(2)], Refusal.PARAMS_INVALID),
-        ([step(1, 1)], Refusal.PARAMS_INVALID),
-        ([step(2)], Refusal.PARAMS_INVALID),
-        ([step(1), step(2, inputs=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
-        ([step(1), step(2, 1, each="x")], Refusal.PARAMS_INVALID),
-        ([step(1, is_element=True)], Refusal.PARAMS_INVALID),
-        ([step(1, delay_ms=-1)], Refusal.PARAMS_INVALID),
-        ([step(1)] * 10_001, Refusal.TOO_LARGE),
-    ],
+    variants(
+        [
+            ([], Refusal.PARAMS_INVALID),
+            ([step(1, task="nobody_has_this")], Refusal.UNKNOWN_TASK),
+            ([step(1, task="all")], Refusal.PARAMS_INVALID),
+            ([step(1, task="tick")], Refusal.PARAMS_INVALID),
+            ([step(1, task=WORKFLOW_TASK)], Refusal.PARAMS_INVALID),
+            ([step(1, 2), step(2)], Refusal.PARAMS_INVALID),
+            ([step(1, 1)], Refusal.PARAMS_INVALID),
+            ([step(2)], Refusal.PARAMS_INVALID),
+            ([step(1), step(2, inputs=(StepInput("x", (1,)),))], Refusal.PARAMS_INVALID),
+            ([step(1), step(2, 1, each="x")], Refusal.PARAMS_INVALID),
+            ([step(1, is_element=True)], Refusal.PARAMS_INVALID),
+            ([step(1, delay_ms=-1)], Refusal.PARAMS_INVALID),
+            ([step(1)] * 10_001, Refusal.TOO_LARGE),
+        ],
+        in_ci=[([], Refusal.PARAMS_INVALID)],
+    ),
 )
 def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], refusal: Refusal) -> None:
     cluster = form_cluster("a", specs=(FLOW, TaskSpec("tick", frequency_ms=60_000)))
@@ -136,7 +140,7 @@ def test_cleanup_step_waits_for_an_earlier_cleanup_step_that_it_depends_on() -> 
     assert ran == [1, 3, 4, 5]
 
 
-@pytest.mark.parametrize(("task_ttl_ms", "kept_ms"), [(0, 60_000), (200_000, 200_000)])
+@pytest.mark.parametrize(("task_ttl_ms", "kept_ms"), variants([(0, 60_000), (200_000, 200_000)], in_ci=[(0, 60_000)]))
 def test_workflow_keeps_its_result_as_long_as_its_last_step_would(task_ttl_ms: int, kept_ms: int) -> None:
     cluster = form_cluster("a", specs=(TaskSpec(WORKFLOW_TASK), TaskSpec("last", result_ttl_ms=task_ttl_ms)))
     peer = cluster.peers["a"]

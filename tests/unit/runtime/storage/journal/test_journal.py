@@ -145,6 +145,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
         restored.check()
 
 
+@pytest.mark.slow
 def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     primary = JournaledPrimary()
     ticket = 0
@@ -282,6 +283,7 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
             primary = JournaledPrimary(restored, segment)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("compacts_on_every_write")
 def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
     primary, backlog, iterations = JournaledPrimary(), 60, 150
