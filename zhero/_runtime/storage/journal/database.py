@@ -31,6 +31,7 @@ from .data_dir import (
     WAL_FILE,
     make_private,
 )
+from .file_store import FileStore
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
@@ -138,8 +139,12 @@ class JournalDatabase:
         if damage:
             return None
         self._tables = tables
-        tables.files.allow_unsynced(is_allowed=self._may_leave_unsynced)
+        self._store.allows_late_sync = self._may_leave_unsynced
         return [(f"DELETE FROM {table}", [()]) for table in SEGMENT_TABLES]
+
+    @property
+    def _store(self) -> FileStore:
+        return self._tables.files.store
 
     @property
     def _may_leave_unsynced(self) -> bool:
@@ -210,8 +215,8 @@ class JournalDatabase:
 
     def _store_identity(self, *, is_new: bool) -> None:
         identity = self._identity()
-        self._tables.files.allow_unsynced(is_allowed=self._may_leave_unsynced)
-        self._tables.files.sync()
+        self._store.allows_late_sync = self._may_leave_unsynced
+        self._store.sync()
         ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
         ops, self._migration = ops if is_new else [*self._migration, *ops], []
 
@@ -228,7 +233,7 @@ class JournalDatabase:
             self._first_write = ops
         self._try_checkpoint()  # syncs the identity at every durability level
         sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
-        self._tables.files.remove_unreferenced()
+        self._store.remove_unreferenced()
 
     def _try_write(self, write: Callable[[], object]) -> bool:
         """Perform a write. Return False if the disk is full, and raise any other error.
@@ -321,7 +326,7 @@ class JournalDatabase:
         if not self.damage and (steps := incomplete.convert(self.folder, self.contents)):
             ops = [op for step in steps for op in self._tables.ops(step)]
             ops += [self._tables.replica_op(segment.segment) for segment in self.contents.segments]
-            self._tables.files.write_pending()
+            self._store.write_pending()
             self._commit(ops)
             self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
             incomplete.remove_marker(self.folder)

@@ -220,12 +220,12 @@ class Journal(JournalDatabase):
         try:
             ops = self._statements([persist])
             pages = estimate_pages(ops)
-            if not self._is_small(pages) or self._tables.files.has_work:
+            if not self._is_small(pages) or self._store.has_work:
                 self.append(_Statements(persist.ticket, ops))
                 return False
             started_at_s = self.speed.now_s()
-            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
-            self._tables.files.write_pending()
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._store.added_bytes
+            self._store.write_pending()
             self._commit(ops)
             self._record_written(persist.ticket)
         except Exception as error:
@@ -249,7 +249,7 @@ class Journal(JournalDatabase):
         return self._queued_count == self._finished_count and not self.has_failed
 
     def _is_small(self, pages: int) -> bool:
-        return pages <= SMALL_WRITE_PAGES and self._tables.files.unwritten_bytes <= SMALL_SPOOLED_BYTES
+        return pages <= SMALL_WRITE_PAGES and self._store.unwritten_bytes <= SMALL_SPOOLED_BYTES
 
     def _is_write_quick(self) -> bool:
         """Return whether the thread is idle, and the next commit needs no sync and finds a working, fast disk."""
@@ -272,7 +272,7 @@ class Journal(JournalDatabase):
 
     def preload(self, value: bytes) -> None:
         """Write a large payload before an operation needs it. This method blocks, and any thread may call it."""
-        self._tables.files.preload(value)
+        self._store.preload(self.payloads.id_of(value), value)
 
     def between_writes[T](self, function: Callable[[], T]) -> Future[T]:
         """Have the thread call a function while nothing else uses the database or the files."""
@@ -299,10 +299,10 @@ class Journal(JournalDatabase):
             sqlite3.Error: The disk has failed.
             MemoryError: The copy of the database does not fit into memory.
         """
-        self.shared.collect_unpinned()
+        self._store.collect_unpinned()
         try:
             self._checkpoint(truncates=True)
-            self.shared.continue_removal(finishes=True)
+            self._store.continue_removal(finishes=True)
             self._measure()
             # `secure_delete` misses the free pages, and the copies that remain when rows move between pages.
             is_copied = self._space.can_vacuum and self._try_write(lambda: self._db.execute("VACUUM"))
@@ -314,7 +314,7 @@ class Journal(JournalDatabase):
             raise
         if not is_copied:
             raise OSError(errno.ENOSPC, "no space for a copy of the journal", str(self._file))
-        for file in self._tables.files.remove_unreferenced():
+        for file in self._store.remove_unreferenced():
             file.unlink(missing_ok=True)  # This raises the error of a removal that has failed.
         for name in (PAYLOADS_DIR, INTAKE_DIR):
             sync_directory(self.folder / name)
@@ -328,21 +328,22 @@ class Journal(JournalDatabase):
         self.intake.close(is_journal_complete=self.is_idle)
         self.witnessed.close(is_journal_complete=self.is_idle)
         # Without a boot id, the next node would otherwise have to assume a power failure.
-        if (self._tables.files.has_unsynced or self._unsynced_boot == UNKNOWN_BOOT) and self.is_idle:
+        if (self._store.has_unsynced or self._unsynced_boot == UNKNOWN_BOOT) and self.is_idle:
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing file is damage.
-                self._tables.files.sync()
+                self._store.sync()
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
                 self._execute(*meta_op({"unsynced": b""}))
-                self.shared.collect_unpinned()
-                self._tables.files.remove_garbage()
-                self.shared.continue_removal(finishes=True)
+                self._store.collect_unpinned()
+                self._store.remove_garbage()
+        if self.is_idle:
+            self._store.continue_removal(finishes=True)
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self.files.close()
 
     def _run(self) -> None:
         while True:
-            has_work = self.shared.has_removable and not self.has_failed
+            has_work = self._store.has_removable and not self.has_failed
             wait_s = 0.0 if has_work else min(self._measure_at_s, self._sync_at_s) - time.monotonic()
             try:
                 items = [self._queue.get(timeout=max(0.0, wait_s))]
@@ -388,7 +389,7 @@ class Journal(JournalDatabase):
                 self._rewritten_ticket = batch[0].ticket
             ops = [*(deletions or ()), *self._statements(batch)]
             pages = estimate_pages(ops)
-            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.added_bytes
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._store.added_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
             commit = partial(self._commit_batch, ops, pages, loop_errors)
             try_count = 1
@@ -438,7 +439,7 @@ class Journal(JournalDatabase):
         self._on_synced(ticket)
 
     def _sync_files(self) -> None:
-        self._tables.files.sync()
+        self._store.sync()
         self.files.sync_log()
 
     def _commit_batch(self, ops: list[Op], pages: int, loop_errors: list[Exception]) -> None:
@@ -447,7 +448,7 @@ class Journal(JournalDatabase):
             raise loop_errors.pop()
         is_small = self._wal_pages and len(ops) == 1 and self._is_small(pages)
         started_at_s = self.speed.now_s()
-        self._tables.files.write_pending()
+        self._store.write_pending()
         self._commit(ops)
         if is_small:  # A disk that stays slow thus keeps the loop from trying again.
             self.speed.record(started_at_s)
@@ -478,7 +479,7 @@ class Journal(JournalDatabase):
 
     def _remove_replaced_files(self) -> None:
         if self._try_checkpoint(truncates=True):  # Otherwise the old rows can return, and the next start cleans up.
-            self._tables.files.remove_unreferenced()
+            self._store.remove_unreferenced()
         self.intake.use_folder(self.folder, self.shared)
 
     def _replace_database(self) -> None:
@@ -511,14 +512,14 @@ class Journal(JournalDatabase):
 
     def _maintain(self) -> None:
         """Checkpoint the write-ahead log and measure the disk, if that is due."""
-        files, has_written_much = self._tables.files, self._space.write_budget_bytes <= 0
+        store, has_written_much = self._store, self._space.write_budget_bytes <= 0
         must_measure = has_written_much or time.monotonic() >= self._measure_at_s
         self.intake.remove_stored(includes_current=must_measure)
         self.payloads.sweep()
-        self.shared.continue_removal(finishes=self._is_disk_full)
+        self._store.continue_removal(finishes=self._is_disk_full)
         try:
             # Only a checkpoint makes sure that the rows which referred to an unused payload file stay deleted.
-            has_garbage = files.has_garbage() or (must_measure and files.garbage_bytes > 0)
+            has_garbage = store.has_garbage() or (must_measure and store.garbage_bytes > 0)
             if self._wal_pages >= WAL_CHECKPOINT_PAGES or has_garbage or has_written_much:
                 self._checkpoint()
             if must_measure:
@@ -532,8 +533,8 @@ class Journal(JournalDatabase):
         """Give unused space back, measure the disk, and report whether it is full."""
         space = self._space
         self._measure()
-        if self.shared.has_removable and not space.has_room(is_full=self._is_disk_full):
-            self.shared.continue_removal(finishes=True)
+        if self._store.has_removable and not space.has_room(is_full=self._is_disk_full):
+            self._store.continue_removal(finishes=True)
             self._measure()
         should_vacuum = space.should_vacuum(is_full=not space.has_room(is_full=self._is_disk_full))
         if should_vacuum:
@@ -552,13 +553,14 @@ class Journal(JournalDatabase):
         self._on_measured(space.usage)
 
     def _measure(self) -> None:
-        self._space.measure(self._db, self._tables.files.size_bytes())
+        self._space.measure(self._db, self._store.size_bytes())
 
     def _checkpoint(self, *, truncates: bool = False) -> bool:
         """Copy the write-ahead log into the database. After False, the disk is full and the next commit tries again."""
         is_copied = self._try_checkpoint(truncates=truncates)
-        self._tables.files.remove_garbage()  # The log has been synced in any case.
+        self._store.remove_garbage()  # The log has been synced in any case.
         if not is_copied:
+            self._store.continue_removal(finishes=True)
             self._release_reserve()
             is_copied = self._try_checkpoint(truncates=truncates)
         self._wal_pages = 0 if is_copied else WAL_CHECKPOINT_PAGES
@@ -578,13 +580,13 @@ class Journal(JournalDatabase):
 
     def _wait_for_space(self) -> bool:
         """Free the reserve, or sleep briefly if it is gone. Return False if the write must not be retried."""
-        self.shared.continue_removal(finishes=True)
+        self._store.continue_removal(finishes=True)
         if not self._release_reserve():
             if self._closing.is_set():
                 return False
             # After a checkpoint, the write can reuse the space of the log. No garbage may be removed here, because the
             # write that makes it garbage is not committed.
-            self._try_checkpoint(truncates=self._tables.files.unwritten_bytes > 0)
+            self._try_checkpoint(truncates=self._store.unwritten_bytes > 0)
             time.sleep(FULL_DISK_RETRY_S)
         return True
 

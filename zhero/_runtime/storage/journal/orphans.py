@@ -28,8 +28,9 @@ from .data_dir import (
     last_writes,
     unlocked_slots,
 )
+from .file_store import payload_bytes
 from .intake_files import remove_intakes
-from .payload_files import PayloadFiles, payload_bytes
+from .payload_files import PayloadFiles
 from .tables import Tables, is_unsupported
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024

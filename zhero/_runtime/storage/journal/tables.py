@@ -12,8 +12,8 @@ chunk.
     log      id -> segment, entries                log entries since the last compaction
     overrides  name, key -> override               overrides of limits, including the tombstones
 
-Large payloads are stored in files beside the database (see `payload_files.py`), and so are large rows of `log` (see
-`spool.py`). The newest jobs may be only in the intake (see `intake_files.py`).
+Large payloads and large rows of `log` are stored in files beside the database (see `payload_files.py`). The newest jobs
+may be only in the intake (see `intake_files.py`).
 
 Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 """
@@ -60,7 +60,6 @@ from .data_dir import DATABASE_FILE, INTAKE_DIR, PAYLOADS_DIR, WAL_FILE
 from .intake_files import read_intakes
 from .payload_files import PayloadFiles, RowKey
 from .payload_format import PayloadMissing
-from .spool import is_reference
 from .wal import find_wal_damage, has_rebooted_unsynced
 
 VERSION = 8
@@ -314,7 +313,7 @@ class Tables:
                 continue
             if not self.verify_row(crc, "entries", id_ ^ segment << 20, stored):
                 continue
-            body = self.files.spool.read(segment, stored) if is_reference(stored) else stored
+            body = self.files.unspool(segment, stored)
             if body is None and may_be_torn:
                 self.torn_logs[segment] = id_
             elif body is None:
@@ -404,7 +403,7 @@ class Tables:
             if Imported in map(type, step.entries):
                 self.files.require_sync(step.segment)
             else:
-                body = self.files.spool.add(step.segment, body)
+                body = self.files.spool(step.segment, body)
             self._log_id += 1
             row = (self._log_id, step.segment, body, checksum(self._log_id ^ step.segment << 20, body))
             return [("INSERT INTO log VALUES (*)", [row])]

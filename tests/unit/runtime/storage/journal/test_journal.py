@@ -76,8 +76,8 @@ from zhero._model.schema.values import SUCCEEDED, Disposition, FinalReport, Head
 from zhero._runtime.discovery.cluster import Cluster
 from zhero._runtime.driver.driver_setup import open_journal_in
 from zhero._runtime.storage.journal.data_dir import DATABASE_FILE, DataDir
+from zhero._runtime.storage.journal.file_store import FileStore
 from zhero._runtime.storage.journal.journal import PAGE_BYTES, Journal
-from zhero._runtime.storage.journal.payload_files import PayloadFiles
 from zhero._runtime.storage.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero._runtime.storage.journal.tables import VERSION, Op
 from zhero._runtime.storage.journal.wal import find_wal_damage
@@ -670,7 +670,6 @@ def test_graceful_stop_is_no_power_failure_without_a_boot_id(tmp_path: Path, mon
     for number in range(3):
         journal = Journal(tmp_path, "shop", "process", NOW_MS)
         assert journal.contents.undone_restarts == 0
-        assert not journal.shared.is_enabled  # A file that is missing after a crash could not be reported.
         journal.start(lambda ticket: None, lambda fault, reason: None, lambda: None)
         if number == 0:
             shard_id = ShardId("own", Incarnation(journal.node, journal.boot, 0), 1)
@@ -1036,14 +1035,14 @@ def test_write_is_retried_once_if_the_quota_may_have_been_freed_before_the_test_
 
 
 def test_write_waits_for_a_free_file_descriptor(tmp_path, monkeypatch):
-    remaining, write_pending = [], PayloadFiles.write_pending
+    remaining, write_pending = [], FileStore.write_pending
 
     def write_or_fail(files):
         if remaining:
             raise OSError(remaining.pop(), "Too many open files")
         write_pending(files)
 
-    monkeypatch.setattr(PayloadFiles, "write_pending", write_or_fail)
+    monkeypatch.setattr(FileStore, "write_pending", write_or_fail)
     with opened(tmp_path) as recorder:
         remaining += [errno.EMFILE, errno.ENFILE]
         recorder.append(JournaledPrimary().apply(put(1, 10)))

@@ -10,6 +10,8 @@ from random import Random
 
 import pytest
 
+from tests.support.journal_files import opened
+from tests.support.waiting import until_sync
 from zhero._model.schema.effects import Persist
 from zhero._model.schema.entries import Put
 from zhero._model.schema.ids import JobId, NodeId
@@ -17,6 +19,7 @@ from zhero._model.schema.journal import AppendToSegment, CreateSegment, DeleteSe
 from zhero._model.schema.limits import MIB
 from zhero._model.schema.members import Incarnation, ShardId
 from zhero._model.schema.values import Header
+from zhero._runtime.storage.journal import file_store
 from zhero._runtime.storage.journal.journal import Journal
 from zhero._runtime.storage.journal.offline import read_journal
 from zhero._runtime.storage.journal.orphans import inspect_journal, remove_journal
@@ -74,6 +77,19 @@ def test_file_without_a_row_is_removed_on_opening(tmp_path: Path) -> None:
     assert len(files(tmp_path)) == 1
     assert not reopen(tmp_path).damage
     assert not files(tmp_path)
+
+
+def test_preloaded_file_expires_unless_a_row_refers_to_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_store, "PRELOADED_S", 0.0)
+    with opened(tmp_path, "test") as recorder:
+        recorder.append(Persist(1, BOTH))
+        recorder.wait(1)
+        used = files(tmp_path)
+        recorder.journal.preload(DATA)
+        recorder.journal.preload(DATA[1:])
+        recorder.append(Persist(2, [AppendToSegment(1, [SMALL])]))
+        until_sync(lambda: files(tmp_path) == used)
+    assert reopen(tmp_path).contents.segments[0].entries == [LARGE, SMALL, SMALL]
 
 
 @pytest.mark.parametrize("is_missing", [False, True])

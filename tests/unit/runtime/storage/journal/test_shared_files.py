@@ -16,8 +16,9 @@ from zhero._model.schema.entries import Assigned, Done, Imported, Put
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.records import Chunk
 from zhero._model.schema.values import SUCCEEDED
+from zhero._runtime.storage.journal.file_store import payload_bytes
 from zhero._runtime.storage.journal.offline import read_journal
-from zhero._runtime.storage.journal.payload_files import PayloadFiles, payload_bytes
+from zhero._runtime.storage.journal.payload_files import PayloadFiles
 
 SIZE = 100_000
 
@@ -181,6 +182,16 @@ def test_files_of_the_log_are_synced_before_an_import(first, synced):
     assert inode in synced
 
 
+def test_caller_syncs_the_shared_files_and_leaves_the_spool_to_the_journal(first, synced):
+    first.add(1)
+    first.write(entry_of(2, params_of(2)))
+    first.journal.shared.sync()
+    inodes = {file.suffix: file.stat().st_ino for file in (first.folder / "payloads").iterdir()}
+    assert synced & {*inodes.values()} == {inodes[""]}
+    first.import_jobs(Chunk())
+    assert inodes[".log"] in synced
+
+
 def test_files_are_synced_when_the_journal_is_opened(first, synced):
     payload_id = first.add(1)
     killed = first.killed_copy()
@@ -246,16 +257,19 @@ def test_file_that_a_killed_caller_has_left_is_removed(first):
 def test_file_is_counted_and_kept_until_it_is_unpinned(tmp_path):
     (tmp_path / "0" / "payloads").mkdir(parents=True)
     files = PayloadFiles(tmp_path / "0")
-    files.allow_unsynced(is_allowed=True)
+    files.store.allows_late_sync = True
     payload_id = files.shared.create(params_of(1))
     for expected_bytes in (SIZE, 0):
-        files.has_garbage()
-        files.remove_garbage()
-        assert files.size_bytes() == expected_bytes == pytest.approx(payload_bytes(tmp_path / "0"), abs=4)
+        files.store.has_garbage()
+        files.store.remove_garbage()
+        assert files.store.size_bytes() == expected_bytes == pytest.approx(payload_bytes(tmp_path / "0"), abs=4)
         files.shared.unpin([payload_id])
 
 
-def test_journal_that_syncs_each_write_shares_nothing(tmp_path):
+@pytest.mark.parametrize("reason", ["power", "no boot id"])
+def test_nothing_is_shared_where_a_late_sync_would_be_unsafe(tmp_path, boot_id, reason):
+    if reason == "no boot id":  # A file that is missing after a crash could not be reported.
+        boot_id.write_text("")
     (tmp_path / "0" / "payloads").mkdir(parents=True)
-    with opened(tmp_path / "0", level="power") as recorder:
+    with opened(tmp_path / "0", level="power" if reason == "power" else "process") as recorder:
         assert recorder.journal.shared.create(params_of(1)) is None

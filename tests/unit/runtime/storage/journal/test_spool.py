@@ -15,7 +15,7 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.journal import DiskFault
 from zhero._model.schema.records import Chunk
 from zhero._model.schema.values import SUCCEEDED
-from zhero._runtime.storage.journal import payload_files
+from zhero._runtime.storage.journal import file_store
 from zhero._runtime.storage.journal.offline import read_journal
 
 SIZE = 100_000
@@ -141,7 +141,7 @@ def test_spool_is_synced_before_jobs_are_imported(tmp_path, monkeypatch):
 def test_files_of_finished_jobs_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "COMPACT_AFTER_BYTES", SIZE)
     monkeypatch.setattr(writer, "FEW_JOBS_COUNT", 8)
-    monkeypatch.setattr(payload_files, "GARBAGE_MAX_BYTES", 10 * SIZE)
+    monkeypatch.setattr(file_store, "GARBAGE_MAX_BYTES", 10 * SIZE)
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
         write(recorder, primary, large_put(1))
