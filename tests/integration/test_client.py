@@ -940,6 +940,17 @@ def test_non_blocking_enqueue_calls_are_sent_in_order_and_in_batches(own_runtime
     run_with_timeout(work())
 
 
+def test_awaited_call_does_not_overtake_an_earlier_unawaited_one(own_runtime_dir: Path) -> None:
+    async def work() -> None:
+        calls = [Enqueue("add", [(JobId(number), NO_PARAMS)]) for number in (1, 2)]
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            channel_of(client).ask_soon(calls[0])
+            await channel_of(client).ask(calls[1])
+            assert node.calls(Enqueue) == calls
+
+    run_with_timeout(work())
+
+
 def test_oversized_call_does_not_fail_other_calls(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with manual_node(own_runtime_dir), Client(CLUSTER, timeout=0.5) as client:

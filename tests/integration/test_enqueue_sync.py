@@ -338,6 +338,24 @@ print(job.id)
 
 
 @pytest.mark.release
+def test_client_is_closed_in_a_forked_child_and_stays_open_in_the_parent() -> None:
+    code = """
+import os, sys, warnings; warnings.simplefilter("ignore")
+with zhero.Client() as client:
+    if not os.fork():
+        try:
+            client.enqueue_sync("where")
+        except zhero.NotRunning:
+            print("closed")
+        sys.exit()
+    os.wait()
+    client.enqueue_sync("where").result_sync(30)
+"""
+    with server():
+        assert output_of(start_script(code)) == "closed\n"
+
+
+@pytest.mark.release
 def test_fork_of_a_process_with_a_node_enqueues_through_that_node() -> None:
     code = f"""{TASKS}
 import warnings; warnings.simplefilter("ignore")

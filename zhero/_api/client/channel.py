@@ -222,7 +222,7 @@ class RemoteChannel(Channel):
         if has_node:
             try:
                 answer = await _explained(call, session.router.ask(call, may_merge=may_merge))
-                if not (_is_from_stopping_node(answer) and self._has_fallback(call)):
+                if not (type(answer) is Refused and answer.reason is Refusal.LEAVING and self._has_fallback(call)):
                     return answer
             except NotSent as error:
                 if not self._has_fallback(call):
@@ -287,17 +287,16 @@ class RemoteChannel(Channel):
             await self._refuse_useless_wait()
             while True:
                 answer = await _explained(call, self._enqueue_in_order(session, call, may_merge))
-                if type(answer) is Refused and answer.reason is Refusal.LEAVING:
+                if type(answer) is not Refused:
+                    return answer
+                if answer.reason is Refusal.LEAVING:
                     raise NotSent(answer.detail)
-                if type(answer) is not Refused or not await wait.wait_for_newer_node(
-                    call, answer, now_s() - called_at_s
-                ):
+                if not await wait.wait_for_newer_node(call, answer, now_s() - called_at_s):
                     return answer
         except NotSent as error:
             if wait.disk_fault:
-                return Refused(
-                    Refusal.DISK_FULL, f"the journal disk of node {self._settings.name} is full or has failed"
-                )
+                problem = f"the journal disk of node {self._settings.name} is full or has failed"
+                return Refused(Refusal.DISK_FULL, problem)
             when = "before this node stopped" if wait.is_over else f"within {wait.next_node_s:g} s"
             raise NotSent(f"nothing was enqueued, because no member accepted jobs {when}: {error}") from None
 
@@ -340,10 +339,6 @@ async def _connect(session: Session) -> None:
         await session.router.connect()
     except NotSent as error:  # There is no call yet.
         raise NotReached(str(error)) from None
-
-
-def _is_from_stopping_node(answer: Answer) -> bool:
-    return isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
 
 
 async def _explained(call: Enqueue, sending: Awaitable[Answer]) -> Answer:
