@@ -20,7 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -81,24 +81,18 @@ def _count_local(members: list[MemberStatus]) -> int:
     return sum(status.member.host in hosts for status in members)
 
 
+@dataclass(eq=False, repr=False)
 class JournalAdopter:
     """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs."""
 
-    def __init__(
-        self,
-        setup: DriverSetup,
-        roots: Callable[[], Iterable[Path]],
-        durability: str,
-        driver: Driver,
-        directory_id: Callable[[], int],
-        has_all_peers: Callable[[], bool],
-    ) -> None:
-        self._setup = setup
-        self._roots = roots
-        self._durability = durability
-        self._driver = driver
-        self._directory_id = directory_id
-        self._has_all_peers = has_all_peers
+    _setup: DriverSetup
+    _roots: Callable[[], Iterable[Path]]
+    _durability: str
+    _driver: Driver
+    _directory_id: Callable[[], int]
+    _has_all_peers: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
         self._awaited_slots: dict[Path, int] = {}  # the slots of `_dead` with their ids, until a node joins with them
         self._knows_earlier_deaths = False  # whether `_dead` has the nodes that died before this one joined

@@ -36,6 +36,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Protocol
@@ -100,6 +101,7 @@ class FutureMember(Protocol):
         ...
 
 
+@dataclass(eq=False, repr=False)
 class Lifecycle:
     """The state machine that starts and stops one node. Its public methods are thread-safe.
 
@@ -112,26 +114,19 @@ class Lifecycle:
         on_fork: Called in a child process that was forked while the node was running.
     """
 
-    def __init__(
-        self,
-        name: str,
-        drain_s: Callable[[], float],
-        has_time_limit: Callable[[], bool],
-        will_restart: Callable[[], bool],
-        open_: Callable[[AsyncExitStack], Awaitable[Driver | FutureMember]],
-        on_fork: Callable[[], None],
-    ) -> None:
-        self.name = name
+    name: str
+    _drain_s: Callable[[], float]
+    _has_time_limit: Callable[[], bool]
+    _will_restart: Callable[[], bool]
+    _open: Callable[[AsyncExitStack], Awaitable[Driver | FutureMember]]
+    _on_fork: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.state = NodeState.NEW
         self.failure: str | None = None
         """The reason why the node stopped by itself, or None."""
         self.warns_of_lost_jobs = True
-        self._drain_s = drain_s
-        self._has_time_limit = has_time_limit
-        self._will_restart = will_restart
         self._exit_drain_s = 0.0
-        self._open = open_
-        self._on_fork = on_fork
         self._lock = threading.RLock()  # reentrant: a signal handler may call in while its thread holds it
         self._reset()
 

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from zhero._core.engine.engine import Engine
 from zhero._model.schema.effects import Effect
@@ -38,6 +39,7 @@ Smaller jumps do not matter to cron schedules, or are the steps in which a coars
 """
 
 
+@dataclass(eq=False, repr=False)
 class Timers:
     """The component that passes the time to the engine, and snapshots of the node's state to the heartbeat thread.
 
@@ -46,23 +48,15 @@ class Timers:
         wake: Schedules a step.
     """
 
-    def __init__(
-        self,
-        engine: Engine,
-        network: Network,
-        clock: Clock,
-        alarm: Alarm,
-        heartbeat_thread: HeartbeatThread,
-        apply: Callable[[list[Effect]], object],
-        wake: Callable[[], None],
-    ) -> None:
-        self.heartbeat_thread = heartbeat_thread
-        self.alarm = alarm
-        self._engine = engine
-        self._network = network
-        self._clock = clock
-        self._apply = apply
-        self._wake = wake
+    _engine: Engine
+    _network: Network
+    _clock: Clock
+    alarm: Alarm
+    heartbeat_thread: HeartbeatThread
+    _apply: Callable[[list[Effect]], object]
+    _wake: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._tick_at_ms = 0  # the next call of `on_heartbeat_tick`
         self._wall_timer: asyncio.TimerHandle | None = None
         self._wall_offset_ms = 0  # wall clock minus node clock, as last passed to the engine

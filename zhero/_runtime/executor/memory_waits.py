@@ -15,6 +15,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from zhero._model.schema.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
@@ -97,6 +98,7 @@ class _Waiter:
             future.set_result(WaitReply(self.clock_offset_ms(), leave_for_ms))
 
 
+@dataclass(eq=False, repr=False)
 class MemoryWaits:
     """The jobs of one executor that wait in memory. `resumptions` runs the asyncio tasks that acquire their slots.
 
@@ -104,23 +106,16 @@ class MemoryWaits:
         full_tasks: Each change replaces this mapping, and then calls `on_full_tasks_changed`.
     """
 
-    def __init__(
-        self,
-        runner: Runner,
-        threads: ThreadJobs,
-        reports: Reports,
-        resumptions: BackgroundTasks,
-        on_full_tasks_changed: Callable[[], None],
-        logger: logging.Logger,
-    ) -> None:
+    _runner: Runner
+    _threads: ThreadJobs
+    _reports: Reports
+    _resumptions: BackgroundTasks
+    _on_full_tasks_changed: Callable[[], None]
+    _log: logging.Logger
+
+    def __post_init__(self) -> None:
         self.full_tasks: FullTasks = {}
-        self._on_full_tasks_changed = on_full_tasks_changed
         self._loop = asyncio.get_running_loop()
-        self._runner = runner
-        self._threads = threads
-        self._reports = reports
-        self._resumptions = resumptions
-        self._log = logger
         self._waiters: dict[ActiveRun, _Waiter] = {}
         self._lasting: dict[str, str] = {}  # the latest lasting obstacle of each task
         self._logged_full: set[str] = set()

@@ -11,6 +11,7 @@ import contextlib
 import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
@@ -27,6 +28,7 @@ DURABLE_HANDOVER_MAX_S = 2.0
 """How long a node with a durable disk moves its history. The older rest stays on that disk until the node returns."""
 
 
+@dataclass(eq=False, repr=False)
 class Handover:
     """The handover of one node. `run` may be called repeatedly, and then moves what has been recorded since.
 
@@ -36,21 +38,14 @@ class Handover:
         now_ms: Returns the time on the engine's clock.
     """
 
-    def __init__(
-        self,
-        engine: Engine,
-        ask: Ask,
-        archives: Sequence[Archive],
-        in_thread: Callable[[Callable[[], Any]], Awaitable[Any]],
-        flush: Callable[[], Awaitable[Reply]],
-        now_ms: Callable[[], int],
-    ) -> None:
-        self._engine = engine
-        self._ask = ask
-        self._archives = archives
-        self._in_thread = in_thread
-        self._flush = flush
-        self._now_ms = now_ms
+    _engine: Engine
+    _ask: Ask
+    _archives: Sequence[Archive]
+    _in_thread: Callable[[Callable[[], Any]], Awaitable[Any]]
+    _flush: Callable[[], Awaitable[Reply]]
+    _now_ms: Callable[[], int]
+
+    def __post_init__(self) -> None:
         self._durable_until_s: float | None = None
         self._copied: object = None  # the keeper and the counters of the last copy
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -79,6 +80,7 @@ class _IncomingPreload:
     task: asyncio.Future[None] | None = None  # passes the complete payload on
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class PayloadExchange:
     """The payload transfers of one node or client, on the running event loop.
 
@@ -94,30 +96,23 @@ class PayloadExchange:
         directory: None unless this process is a node with a journal.
     """
 
-    def __init__(
-        self,
-        tag: bytes,
-        local: Incarnation,
-        registry: PayloadRegistry,
-        send: Callable[[Incarnation, bytes], None],
-        deliver: Callable[[Frame], None],
-        drop: Callable[[str], None],
-    ) -> None:
-        self.local = local
+    _tag: bytes
+    local: Incarnation
+    _registry: PayloadRegistry
+    _send: Callable[[Incarnation, bytes], None]
+    _deliver: Callable[[Frame], None]
+    _drop: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self.pass_on: PassOn | None = None
         self.directory: SharedDirectory | None = None
-        self._tag = tag
-        self._registry = registry
-        self._send = send
-        self._deliver = deliver
-        self._drop = drop
         self._downloads = Downloads(partial(self._send_packet, kind="want"))
         self._held = HeldFrames()
         self._outgoing: dict[tuple[Incarnation, bytes], _OutgoingPreload] = {}
         self._incoming: dict[tuple[Incarnation, bytes], _IncomingPreload] = {}
         self._timer: asyncio.TimerHandle | None = None
         # Searching a frame for large values costs more than encoding it, so it begins with the first large value.
-        self._expects_large = bool(registry)
+        self._expects_large = bool(self._registry)
 
     def expect_large(self) -> None:
         """Search all later frames for large values before encoding them."""

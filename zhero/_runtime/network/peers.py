@@ -14,6 +14,7 @@ cluster or version sends. All other input is dropped.
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 
@@ -85,6 +86,7 @@ class _Dealer:
         self._socket.close()
 
 
+@dataclass(eq=False, repr=False)
 class PeerConnections:
     """The outgoing connections of one node, on the running event loop.
 
@@ -95,23 +97,15 @@ class PeerConnections:
         on_ack: Called with each frame in which a witness replies.
     """
 
-    def __init__(
-        self,
-        context: ZmqContext,
-        tag: bytes,
-        keyring: Keyring,
-        rng: Random,
-        drop: DropCounter,
-        on_rejected: RejectionHandler,
-        on_ack: Callable[[Frame], None],
-    ) -> None:
-        self._context = context
-        self._tag = tag
-        self._keyring = keyring
-        self._rng = rng
-        self._drop = drop
-        self._on_rejected = on_rejected
-        self._on_ack = on_ack
+    _context: ZmqContext
+    _tag: bytes
+    _keyring: Keyring
+    _rng: Random
+    _drop: DropCounter
+    _on_rejected: RejectionHandler
+    _on_ack: Callable[[Frame], None]
+
+    def __post_init__(self) -> None:
         self._reported: set[str] = set()  # endpoints whose rejection was reported; cleared when full
         self._peers: dict[Incarnation, _Dealer] = {}
         self._addresses: dict[Incarnation, tuple[str, str]] = {}  # the endpoint and key of each member

@@ -16,6 +16,7 @@ import socket
 import subprocess
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from zhero._system.concurrency.blocking import WorkerThread, in_thread
@@ -165,6 +166,7 @@ class Launcher:
             LOG.info("· each child process imports the program itself, which is slower, because %s", obstacle)
 
 
+@dataclass(eq=False, repr=False)
 class _Server:
     """One fork server, as the node sees it.
 
@@ -175,29 +177,23 @@ class _Server:
         unreaped: A set that contains this object until the process has been reaped.
     """
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        mode: Mode,
-        spawner: WorkerThread,
-        spawn: _Spawn | ForkedServer,
-        on_lost: Callable[[_Server, str], None],
-        unreaped: set[_Server],
-    ) -> None:
-        self.mode = mode
+    _loop: asyncio.AbstractEventLoop
+    mode: Mode
+    _spawner: WorkerThread
+    _spawn: _Spawn | ForkedServer
+    _on_lost: Callable[[_Server, str], None]
+    _unreaped: set[_Server]
+
+    def __post_init__(self) -> None:
         self.has_been_ready = False
         self.has_loaded = asyncio.Event()  # also set if the server is lost
-        self._loop = loop
-        self._spawner = spawner
-        self._on_lost = on_lost
-        self._unreaped = unreaped
         self._process: ProcessTree | ForkedServer | None = None  # used only by the spawner thread
-        if isinstance(spawn, ForkedServer):
-            self._process, self._control = spawn, spawn.control
-            loop.add_reader(self._control.fileno(), self._read)
+        if isinstance(self._spawn, ForkedServer):
+            self._process, self._control = self._spawn, self._spawn.control
+            self._loop.add_reader(self._control.fileno(), self._read)
         else:
             self._control, server_end = socket.socketpair()
-            spawner.run(partial(self._start_process, spawn, server_end)).add_done_callback(self._on_spawned)
+            self._spawner.run(partial(self._start_process, self._spawn, server_end)).add_done_callback(self._on_spawned)
         self._received = b""
         self._is_connected = True
         self._is_retired = False
@@ -205,8 +201,8 @@ class _Server:
         self._requests: deque[asyncio.Future[ChildProcess]] = deque()
         self._requested_end: socket.socket | None = None
         self._children: dict[int, ChildProcess] = {}
-        self._timer = loop.call_later(PRELOAD_TIMEOUT_S, self._lose, "importing the program takes too long")
-        unreaped.add(self)
+        self._timer = self._loop.call_later(PRELOAD_TIMEOUT_S, self._lose, "importing the program takes too long")
+        self._unreaped.add(self)
 
     async def start_child(self) -> ChildProcess:
         """Request a child process, and wait until it exists.
