@@ -21,10 +21,10 @@ from typing import Any
 
 import zhero
 from zhero._model.codec.values import encode
+from zhero._runtime.history.arguments import field_hash, words_of
 from zhero._runtime.history.records import POSITION_SHIFT, Batch, Search, pack_details, unpack_details
 from zhero._runtime.history.service import HISTORY_FILE, HistoryConfig
 from zhero._runtime.history.store import Store
-from zhero._runtime.history.terms import field_hash, words_of
 
 from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
 from .stall_monitor import TICK_S, StallMonitor

@@ -148,7 +148,7 @@ UNLISTED_BOUNDS = {
     # batching of the node's own work
     "_core.dispatch.primary.balancing.LEAD_MAX_COUNT",
     "_api.tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
-    "_api.tasks.dynamic_schedules.requests.RETRY_MAX_COUNT",
+    "_api.tasks.dynamic_schedules.plan.RETRY_MAX_COUNT",
     # the amount of detail in error messages and views
     "_model.codec.values._KEY_MAX_LENGTH",
     "_model.codec.values._PATH_MAX_LENGTH",

@@ -81,8 +81,7 @@ if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
     from zhero._api.steps.messages import Message
     from zhero._api.steps.patches import patched
     from zhero._api.steps.sleeps import sleep, sleep_sync
-    from zhero._api.streams.emit import emit
-    from zhero._api.streams.part import Part
+    from zhero._api.streams.emit import Part, emit
     from zhero._api.tasks.batch import BatchTask, batch
     from zhero._api.tasks.decorator import task, task_from
     from zhero._api.tasks.draft import Draft
@@ -96,11 +95,11 @@ if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
     from zhero._api.tasks.task import Task
     from zhero._api.tasks.unique import Unique
     from zhero._model.schema.values import Progress
-    from zhero._model.views.deaths import DeathView
     from zhero._model.views.durable_steps import DurableStepView
     from zhero._model.views.erasures import ErasureReport
     from zhero._model.views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
     from zhero._model.views.exports import ExportSummary, ImportSummary
+    from zhero._model.views.health import DeathView, OverdueThreadView, StalledScheduleView
     from zhero._model.views.limits import LimitOverrides, LimitOverrideView, LimitValues, LimitView
     from zhero._model.views.models import (
         AttemptView,
@@ -117,7 +116,6 @@ if TYPE_CHECKING:  # `_deferred.py` lists the same modules.
     from zhero._model.views.problems import Problem
     from zhero._model.views.queues import QueueView
     from zhero._model.views.reasons import WaitReason
-    from zhero._model.views.stuck_work import OverdueThreadView, StalledScheduleView
     from zhero._runtime.executor.backoff import Backoff
     from zhero._runtime.executor.children.hooks import child_index, on_child_start
     from zhero._runtime.executor.context import Context, current

@@ -58,7 +58,7 @@ from zhero._runtime.channel import parent_node
 from zhero._runtime.discovery.project import find_project
 from zhero._runtime.executor.context import current
 from zhero._runtime.settings.process_kind import is_test_runner
-from zhero._system.concurrency.stop_signals import watch_stop_signals
+from zhero._system.concurrency.server_exit import watch_stop_signals
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.diagnostics.private_names import warn_of_change
 from zhero._system.errors import (

@@ -57,8 +57,8 @@ from zhero._runtime.executor.context import RUNNING, StepSettings
 from zhero._runtime.executor.django_connections import TestConnections, is_async_test_method, is_in_transaction
 from zhero._runtime.executor.handlers import Handler
 from zhero._runtime.history.arguments import STATUSES
-from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.blocking import result_of, running_loop
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.errors import ConfigError, ParamsInvalid, TaskNotFound
 from zhero._system.public_classes import publish
 from zhero._system.units import Duration

@@ -19,7 +19,7 @@ from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.client import session
 from zhero._api.node import standby
-from zhero._dashboard.readiness import why_not_ready
+from zhero._dashboard.site import why_not_ready
 from zhero._runtime.client.link import NodeLink
 from zhero._runtime.client.search import NodeFinder
 from zhero.fastapi import lifespan

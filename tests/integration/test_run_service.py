@@ -18,7 +18,7 @@ from tests.support.ports import free_port
 from tests.support.seeds import variants
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
-from zhero._api.hosting.watchdog import STUCK_EXIT_CODE
+from zhero._api.hosting.serving import STUCK_EXIT_CODE
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ import pytest
 import zhero
 from tests.support.waiting import until
 from zhero._model.schema.requests import ClusterStatus, GetStatus
-from zhero._model.views import stuck_work
+from zhero._model.views import health
 from zhero._runtime.channel import channel_of
 
 pytestmark = pytest.mark.anyio
@@ -21,8 +21,8 @@ every_kind = pytest.mark.parametrize("kind", ["interval", "dynamic"])
 
 @pytest.fixture(autouse=True)
 def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stuck_work, "WAITING_MAX_MS", 50)
-    monkeypatch.setattr(stuck_work, "RUNNING_MAX_MS", 50)
+    monkeypatch.setattr(health, "WAITING_MAX_MS", 50)
+    monkeypatch.setattr(health, "RUNNING_MAX_MS", 50)
 
 
 @asynccontextmanager

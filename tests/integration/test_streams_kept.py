@@ -13,7 +13,7 @@ import zhero
 from tests.support.seeds import variants
 from tests.support.streams import Page
 from tests.support.waiting import PATIENCE_S, until
-from zhero._api.streams.snapshot import current_parts
+from zhero._api.streams.polling import current_parts
 from zhero._model.schema.requests import AwaitResult, JobResult
 from zhero._model.schema.values import Outcome, Status
 from zhero._runtime.driver.node_channel import NodeChannel

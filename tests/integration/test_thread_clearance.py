@@ -13,7 +13,7 @@ from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._core.engine.ports.executor import ExecutorPort
 from zhero._runtime.driver.driver import Driver
-from zhero._runtime.executor import clearance, prefetch, slots, thread_outcomes
+from zhero._runtime.executor import prefetch, slots, thread_jobs
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 20
@@ -37,20 +37,20 @@ EVENTS: dict[str, Callable[[Driver], object]] = {
 
 @pytest.mark.parametrize("event", variants(EVENTS, in_ci=["nothing"]))
 async def test_thread_continues_only_while_every_job_may_start(event: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(clearance, "VALID_NS", 10**15)
-    monkeypatch.setattr(thread_outcomes, "OVERDUE_S", math.inf)
+    monkeypatch.setattr(thread_jobs, "VALID_NS", 10**15)
+    monkeypatch.setattr(thread_jobs, "OVERDUE_S", math.inf)
     monkeypatch.setattr(prefetch, "ROUND_TRIPS", 10**6)
     monkeypatch.setattr(slots, "OVERRUN_S", math.inf)
     gate, is_idle = threading.Event(), threading.Event()
     ran: list[int] = []
-    add = thread_outcomes.ThreadOutcomes.add
+    add = thread_jobs.ThreadOutcomes.add
 
-    def return_slot(outcomes: thread_outcomes.ThreadOutcomes, outcome: thread_outcomes.ThreadOutcome) -> None:
+    def return_slot(outcomes: thread_jobs.ThreadOutcomes, outcome: thread_jobs.ThreadOutcome) -> None:
         if ran:
             is_idle.set()
         add(outcomes, outcome)
 
-    monkeypatch.setattr(thread_outcomes.ThreadOutcomes, "add", return_slot)
+    monkeypatch.setattr(thread_jobs.ThreadOutcomes, "add", return_slot)
 
     @zhero.task
     def step(number: int) -> None:

@@ -13,7 +13,7 @@ from tests.support.ports import free_port
 from tests.support.seeds import variants
 from tests.support.web_server import environment
 from zhero._api.node.node import declare_server
-from zhero._runtime.discovery import mounts
+from zhero._runtime.discovery import surroundings
 from zhero._runtime.driver import host
 
 pytestmark = pytest.mark.anyio
@@ -26,7 +26,9 @@ def vanishing(request, tmp_path: Path, monkeypatch) -> None:
     if request.param == "Heroku":
         monkeypatch.setenv("DYNO", "web.1")
     else:
-        monkeypatch.setattr(mounts, "file_system_type", lambda path: "ext4" if "volume" in path.parts else "overlay")
+        monkeypatch.setattr(
+            surroundings, "file_system_type", lambda path: "ext4" if "volume" in path.parts else "overlay"
+        )
 
 
 def server(**settings) -> zhero.Node:

@@ -10,7 +10,7 @@ import zhero
 from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._api.node import standby
-from zhero._dashboard.readiness import why_not_ready
+from zhero._dashboard.site import why_not_ready
 from zhero._model.schema.requests import ClientRequest
 from zhero._runtime.client import link
 from zhero._runtime.driver.driver import Driver

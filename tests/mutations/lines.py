@@ -72,7 +72,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "_core.dispatch.unread", "    for letter in kept:", "    for letter in ():", "mail"
     ),
     "mail: a merge drops the letters that only the other copy has": LineMutation(
-        "P1", "_core.failover.mail_merge", "if added or removed:", "if False:", "mail"
+        "P1", "_core.failover.job_merge", "if added or removed:", "if False:", "mail"
     ),
     "mail: a job that starts afresh keeps the messages that it has read": LineMutation(
         "P2", "_core.dispatch.remains", "MESSAGE_KINDS and letter.id in used:", "MESSAGE_KINDS and False:", "mail"
@@ -586,7 +586,7 @@ LINES: dict[str, LineMutation] = {
         "limited",
     ),
     "a limit per host counts only one node": LineMutation(
-        "P3", "_core.dispatch.primary.host_limits", 'limit.per == "host" and', "False and", "routed"
+        "P3", "_core.dispatch.primary.workers", 'limit.per == "host" and', "False and", "routed"
     ),
     "a deadline counts from the enqueue time": LineMutation(
         "P3", "_model.schema.records", "self.enqueued_at_ms + header.due_after_ms +", "self.enqueued_at_ms +", "routed"

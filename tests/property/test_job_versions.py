@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.support.examples import search_settings
 from tests.support.shard_logs import DUE_MS, HEADER, merged, new_log
 from zhero._core.replication.log import ShardLog
-from zhero._core.shard.aliases import unpack_aliases
+from zhero._core.shard.other_ids import unpack_aliases
 from zhero._model.schema.constraints import UniqueKey
 from zhero._model.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
 from zhero._model.schema.ids import JobId

@@ -13,7 +13,7 @@ from zhero._core.replication.log import ShardLog
 from zhero._model.schema.constraints import LimitHistory, LimitPause
 from zhero._model.schema.entries import Imported
 from zhero._model.schema.records import Chunk
-from zhero._model.schema.versions import Version
+from zhero._model.schema.timestamps import Version
 
 small = st.integers(0, 2)
 pauses = st.builds(

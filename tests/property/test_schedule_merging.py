@@ -19,7 +19,7 @@ from zhero._model.schema.limits import Limits
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.records import ScheduleState
 from zhero._model.schema.schedules import CRON_FREQUENCY_MS, TIMESTAMP_NUMBER_MIN
-from zhero._model.schema.versions import Version
+from zhero._model.schema.timestamps import Version
 
 A, B = (Incarnation(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b"))
 DEFINITIONS = [(100, False, ""), (100, True, ""), (5_000, False, ""), *[(CRON_FREQUENCY_MS, False, c) for c in "xy"]]

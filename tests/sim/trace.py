@@ -47,7 +47,7 @@ from zhero._model.schema.members import Incarnation, MemberInfo, MemberUpdate
 from zhero._model.schema.messages import Frame
 from zhero._model.schema.requests import AbandonRequest, Answer, Call, ClientResponse, JobList
 from zhero._model.schema.values import Header, Run
-from zhero._model.views.log import format_event
+from zhero._model.views.event_table import format_event
 
 _LIST_MAX_COUNT = 6
 _BYTES_MAX = 12

@@ -41,8 +41,8 @@ from zhero._model.schema.schedule_records import (
     ScheduleRequest,
     Timing,
 )
+from zhero._model.schema.timestamps import NO_VERSION
 from zhero._model.schema.values import JobState, TaskSpec
-from zhero._model.schema.versions import NO_VERSION
 
 SECOND_US = 1_000_000
 TASKS = (

@@ -10,8 +10,8 @@ from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from tests.support.seeds import variants
 from zhero._model.schema.requests import Leave
+from zhero._model.schema.timestamps import GENERATION
 from zhero._model.schema.values import TaskSpec
-from zhero._model.schema.versions import GENERATION
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 

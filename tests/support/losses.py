@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.support.engine_cluster import Cluster, form_cluster
+from zhero._model.schema.health import ShardLoss
 from zhero._model.schema.ids import NodeId
 from zhero._model.schema.limits import Limits
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.members import Incarnation, ShardId
 
 NO_BACKUPS = Limits(backups=0)

@@ -15,4 +15,4 @@ def boot(monkeypatch: pytest.MonkeyPatch, host: str, device: int, *, system: str
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     monkeypatch.setattr(os.stat_result, "st_dev", device)
     monkeypatch.setattr(os.stat_result, "st_birthtime", birth, raising=False)
-    monkeypatch.setattr("zhero._runtime.discovery.mounts.file_system_type", lambda _: file_system)
+    monkeypatch.setattr("zhero._runtime.discovery.surroundings.file_system_type", lambda _: file_system)

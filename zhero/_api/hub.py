@@ -56,9 +56,8 @@ from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .steps.children import invoke
 from .steps.own_calls import enqueue_once
-from .streams.blocking import each_part_sync
-from .streams.part import Part
-from .streams.reader import batches_of, each_part
+from .streams.emit import Part
+from .streams.reader import batches_of, each_part, each_part_sync
 from .tasks.dynamic_schedules import plan as schedules
 from .tasks.dynamic_schedules.plan import Plan
 from .tasks.enqueue import Prepared, prepare, submit

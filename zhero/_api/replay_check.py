@@ -23,7 +23,7 @@ from zhero._model.views.outboxes import TASK_PREFIX
 from zhero._runtime.executor.context import ON_SAVE, RunningJob, pending_save
 from zhero._runtime.executor.executor import Executor
 from zhero._runtime.executor.results import Raised, decode_params, result_from_exception
-from zhero._runtime.settings.queues import WORKERS_MAX
+from zhero._runtime.settings.fields import WORKERS_MAX
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import Retry, Signal
 

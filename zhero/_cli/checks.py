@@ -14,7 +14,7 @@ from zhero._model.views.problems import Problem
 from zhero._runtime.discovery.addresses import is_loopback
 from zhero._runtime.discovery.cluster import SET_CLUSTER_HINT, Cluster
 from zhero._runtime.discovery.directory import NodeEntry, parse_endpoint
-from zhero._runtime.discovery.mounts import LOCAL_DISK_HINT
+from zhero._runtime.discovery.surroundings import LOCAL_DISK_HINT
 from zhero._runtime.settings.settings import Settings
 
 Level = Literal["ok", "warning", "problem"]

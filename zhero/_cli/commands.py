@@ -21,7 +21,6 @@ from zhero._system.errors import JobNotFound
 
 from .durable_steps import send
 from .durations import durations
-from .erase import erase
 from .filters import filter_of
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
@@ -41,7 +40,7 @@ from .schedules import plan, schedules
 from .status import members, status
 from .top import top
 from .ui import ui
-from .waiting_jobs import cancel, reschedule, wake
+from .waiting_jobs import cancel, erase, reschedule, wake
 from .workflows import workflow
 
 Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]

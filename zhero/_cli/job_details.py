@@ -3,13 +3,17 @@
 import argparse
 import re
 import shlex
+import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 from zhero._api.client.client import Client
 from zhero._api.queries.broadcasts import describe_retries, is_broadcast, member_jobs
 from zhero._api.queries.jobs import find_stack
 from zhero._api.queries.retries import retry_obstacle
+from zhero._api.streams.emit import Part
+from zhero._api.streams.reader import batches_of
+from zhero._api.streams.texts import to_json, to_text
 from zhero._model.rules.search import ID_PART_MIN_LENGTH
 from zhero._model.schema.stored_as_jobs import MESSAGE_TASK, WORKFLOW_TASK
 from zhero._model.schema.values import UNFINISHED_STATES
@@ -40,7 +44,6 @@ from zhero._system.errors import (
 )
 
 from .durable_steps import show_durable_steps
-from .job_output import follow_output
 from .job_text import format_progress, format_reason, format_tags, format_value, shorten
 from .output import (
     Untruncated,
@@ -222,3 +225,45 @@ def _show_attempt(attempt: AttemptView) -> None:
     for text in (*attempt.log, attempt.traceback or attempt.error or attempt.reason or ""):
         for line in printable_lines(text.rstrip()).splitlines():
             print(f"  {line}")
+
+
+# --- job output -------------------------------------------------------------------------------------------------------
+# The command `zhero job ID --follow`.
+
+
+async def follow_output(client: Client, job_id: str, *, as_json: bool) -> None:
+    """Print a job's output as it arrives, and raise the error with which its stream ends."""
+    printer = _TextPrinter()
+    try:
+        async with aclosing(batches_of(channel_of(client), job_id, "")) as batches:
+            async for parts in batches:
+                for part in parts:
+                    (_print_json if as_json else printer.print_part)(part)
+                sys.stdout.flush()
+    finally:
+        printer.end_line()
+
+
+def _print_json(part: Part) -> None:
+    print(to_json({"cursor": part.cursor, "value": part.value, "reset": part.reset}))
+
+
+class _TextPrinter:
+    """Prints parts as one text, in which CRLF is a line break even if it is split between two parts."""
+
+    def __init__(self) -> None:
+        self._is_line_open = False
+        self._held = ""  # a carriage return at the end of the last part
+
+    def print_part(self, part: Part) -> None:
+        if part.reset:
+            self.end_line()
+            print_notice("the output so far was withdrawn, and starts again")
+        elif text := (self._held + to_text(part.value)).replace("\r\n", "\n"):
+            self._held, self._is_line_open = "\r" if text.endswith("\r") else "", not text.endswith("\n")
+            print("\n".join(map(printable, text.removesuffix("\r").split("\n"))), end="")
+
+    def end_line(self) -> None:
+        if self._is_line_open:
+            print(printable(self._held), flush=True)
+        self._held, self._is_line_open = "", False

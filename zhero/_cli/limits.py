@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from zhero._api.client.client import Client
-from zhero._api.tasks.limit_keys import Key
+from zhero._api.tasks.limit_lookup import Key
 from zhero._api.tasks.limit_overrides import Omitted, listing_calls, reset_limit
 from zhero._model.views.limits import LimitOverrideView, LimitValues, LimitView
 from zhero._model.views.local_times import format_time

@@ -26,7 +26,7 @@ from zhero._runtime.channel import channel_of
 from zhero._runtime.discovery.addresses import is_loopback, is_refused, resolve
 from zhero._runtime.discovery.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
 from zhero._runtime.discovery.files import can_create_files_in
-from zhero._runtime.discovery.mounts import network_warning
+from zhero._runtime.discovery.surroundings import network_warning
 from zhero._runtime.settings.fields import AUTO
 from zhero._runtime.settings.resolve import resolve as resolve_settings
 from zhero._runtime.settings.settings import Settings

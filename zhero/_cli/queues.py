@@ -11,7 +11,7 @@ from zhero._model.schema.queues import DEFAULT_QUEUE
 from zhero._model.schema.requests import ActionResult
 from zhero._model.views.local_times import format_time
 from zhero._model.views.models import ClusterView
-from zhero._model.views.pauses import PauseView
+from zhero._model.views.queues import PauseView
 from zhero._runtime.channel import channel_of
 from zhero._system.diagnostics.durations import format_duration
 

@@ -17,8 +17,7 @@ from typing import Any
 from zhero._api.hosting.child_process import fork_server_from
 from zhero._api.hosting.console_log import console_log, level_number, set_levels
 from zhero._api.hosting.reloading import restart_after_edits
-from zhero._api.hosting.serving import loop_factory, serve
-from zhero._api.hosting.watchdog import exit_when_stuck
+from zhero._api.hosting.serving import exit_when_stuck, loop_factory, serve
 from zhero._api.node.node import Node
 from zhero._api.tasks.loader import integration_tasks, load
 from zhero._runtime.discovery.files import decode_text

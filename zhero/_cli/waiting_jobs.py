@@ -1,4 +1,4 @@
-"""The commands that change waiting jobs: `zhero cancel`, `zhero wake` and `zhero reschedule`."""
+"""The commands that change or remove waiting jobs: `zhero cancel`, `wake`, `reschedule` and `erase`."""
 
 import argparse
 import asyncio
@@ -126,3 +126,21 @@ async def _ask(question: str) -> str:
 
     threading.Thread(target=read, name="zhero-prompt", daemon=True).start()
     return await asyncio.wrap_future(line)
+
+
+# --- erase ------------------------------------------------------------------------------------------------------------
+# The command `zhero erase`.
+
+
+async def erase(client: Client, args: argparse.Namespace) -> bool:
+    tags = dict(args.tags) or None
+    if (args.id is None) == (tags is None):
+        raise ConfigError("nothing was erased: give either an ID, or at least one --tag")
+    shown = " ".join(f"{name}={value}" for name, value in args.tags)
+    what = f"all jobs and schedules with {shown}" if tags else f"job {args.id} and its children"
+    if not (args.yes or await confirm("erase", f"{what}, for good", "nothing was erased")):
+        return report_if_failed(False, "nothing was erased")
+    report = await client.erase(args.id, tags=tags)
+    print(f"erased; {pluralize(report.cancelled, 'unfinished or failed job')} removed")
+    problem = f"not yet erased on {', '.join(report.silent)}: each of these nodes does that as soon as it can"
+    return report_if_failed(not report.silent, problem)

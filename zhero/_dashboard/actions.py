@@ -19,18 +19,17 @@ from zhero._api.tasks.template import template_for
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from zhero._model.schema.selectors import ANY_TASK
+from zhero._model.views.event_table import sanitize_untrusted
 from zhero._model.views.job_notes import describe_delivery
-from zhero._model.views.log import sanitize_untrusted
-from zhero._model.views.pauses import PauseView
+from zhero._model.views.queues import PauseView
 from zhero._model.views.redaction import HIDDEN
 from zhero._runtime.channel import channel_of
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.diagnostics.spelling import did_you_mean
 from zhero._system.errors import ParamsInvalid, ZheroError
 
-from .filters import FILTER_FIELDS, filter_of_action
 from .limit_overrides import key_field
-from .messages import parse_timestamp
+from .messages import FILTER_FIELDS, filter_of_action, parse_timestamp
 
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""

@@ -4,7 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from zhero._api.hub import Hub
-from zhero._api.tasks.limit_keys import Key
+from zhero._api.tasks.limit_lookup import Key
 from zhero._api.tasks.limit_overrides import Omitted, listing_calls
 from zhero._model.codec.values import decode
 from zhero._model.schema.overrides import NO_KEY, ListOverrides, OverrideList, OverrideUsage

@@ -1,11 +1,13 @@
 """HTTP requests and responses in a form that is independent of the server."""
 
 import json
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
+from zhero._api.tasks.selections import Filter
 from zhero._system.errors import ParamsInvalid
 
 BODY_MAX_BYTES = 1024 * 1024
@@ -81,3 +83,41 @@ def text_response(status: int, message: str, **headers: str) -> Response:
 def json_response(value: object, status: int = 200) -> Response:
     # Escape everything except ASCII, so that lone surrogates cannot break the encoding and the output is safe to embed.
     return Response(status, json.dumps(value, separators=(",", ":")).encode(), "application/json")
+
+
+# --- filters ----------------------------------------------------------------------------------------------------------
+# The filter by task, queue, tags and arguments in a request to the dashboard.
+
+FILTER_FIELDS = ("task", "queue", "tags", "params")
+
+
+def filter_of_query(query: Mapping[str, str]) -> Filter:
+    """Return the filter of a list. The page also sends the fields that are empty."""
+    return filter_of_action({name: query.get(name) or None for name in FILTER_FIELDS})
+
+
+def filter_of_action(payload: Mapping[str, object]) -> Filter:
+    """Return the filter of an action. An empty field is refused, because it would select more jobs."""
+    return Filter(_name(payload, "task"), _name(payload, "queue"), _pairs(payload, "tags"), _pairs(payload, "params"))
+
+
+def _name(payload: Mapping[str, object], field: str) -> str | None:
+    if (value := payload.get(field)) is None or (isinstance(value, str) and value):
+        return value
+    raise ParamsInvalid(f"{field}: expected a non-empty string")
+
+
+def _pairs(payload: Mapping[str, object], field: str) -> dict[str, Any] | None:
+    """Read a JSON object, or a text such as `tenant=acme name='Ann Lee'`."""
+    if (value := payload.get(field)) is None:
+        return None
+    if isinstance(value, dict) and value:
+        return cast("dict[str, Any]", value)
+    try:
+        words = [word.partition("=") for word in shlex.split(value)] if isinstance(value, str) else []
+    except ValueError:  # an unpaired quote
+        words = []
+    pairs = {name: text for name, equals, text in words if name and equals}
+    if not pairs or len(pairs) < len(words):
+        raise ParamsInvalid(f"{field}: expected NAME=VALUE for different names, such as tenant=acme name='Ann Lee'")
+    return pairs

@@ -14,7 +14,7 @@ from zhero._api.queries.filters import listing_call
 from zhero._api.queries.jobs import child_views, find_stack
 from zhero._api.queries.retries import retry_obstacle
 from zhero._api.queries.stage_counts import count_jobs
-from zhero._api.streams.snapshot import current_parts
+from zhero._api.streams.polling import current_parts
 from zhero._api.streams.texts import to_text
 from zhero._api.tasks.selections import select
 from zhero._api.tasks.tags import parse_tags
@@ -36,8 +36,7 @@ from zhero._runtime.history.queries import count_by_status
 from zhero._system.errors import JobCancelled, JobExpired, JobFailed, NotReached, ParamsInvalid
 
 from . import cluster_screens, limit_overrides, task_screens
-from .filters import filter_of_query
-from .messages import Query, parse_timestamp
+from .messages import Query, filter_of_query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ITEMS_MAX_COUNT, ROW_MAX_LENGTH, truncate
 
 PAGE_MAX_COUNT = 50

@@ -13,7 +13,7 @@ from zhero._api.tasks.template import template_for
 from zhero._model.schema.requests import DURATION_BUCKETS_MS, GetStats, ListJobs, Stats
 from zhero._model.views.internal_tasks import is_internal_task
 from zhero._model.views.models import to_json_value
-from zhero._model.views.pauses import PauseView
+from zhero._model.views.queues import PauseView
 from zhero._runtime.channel import channel_of
 from zhero._runtime.history.views import TimelinePoint
 from zhero._system.errors import ParamsInvalid, TaskNotFound

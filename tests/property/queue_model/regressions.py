@@ -10,9 +10,9 @@ from zhero._core.calls.tasks import current_policies
 from zhero._core.dispatch import failure_handlers
 from zhero._core.dispatch.primary import dispositions, limit_pauses
 from zhero._core.dispatch.primary import unique as unique_upkeep
-from zhero._core.dispatch.primary.host_limits import HostLimits
 from zhero._core.dispatch.primary.unique import UniqueUpkeep
-from zhero._core.dispatch.workflows import step_results
+from zhero._core.dispatch.primary.workers import HostLimits
+from zhero._core.dispatch.workflows import step_values
 from zhero._core.engine.ports.disk import DiskPort
 from zhero._core.shard import job_info
 from zhero._core.shard import unique as unique_index
@@ -20,7 +20,7 @@ from zhero._core.shard.fifo import FifoOrder
 from zhero._core.shard.queue import JobQueue
 from zhero._core.shard.ready import ReadyQueue
 from zhero._runtime.storage.inbox import relay
-from zhero._runtime.storage.inbox.replacements import held_parts
+from zhero._runtime.storage.inbox.relay import held_parts
 
 from .reference import Definition, Limit, Override, Unique
 
@@ -68,7 +68,7 @@ def take_first_task(self: ReadyQueue, priority: int, *others: Any) -> Any:
 
 
 def ignore_unusable_result(shard: Any, record: Any, outcome: Any, now_ms: int) -> Any:
-    return step_results.entry_for_success(shard, record, replace(outcome, failure=None), now_ms)
+    return step_values.entry_for_success(shard, record, replace(outcome, failure=None), now_ms)
 
 
 def forget_aliases(log: Any, successors: Any, now_ms: int) -> None:

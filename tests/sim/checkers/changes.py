@@ -36,8 +36,8 @@ from zhero._model.schema.entries import (
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.schedule_records import ScheduleRecord
 from zhero._model.schema.stored_as_jobs import SCHEDULE_TASK
+from zhero._model.schema.timestamps import NO_VERSION
 from zhero._model.schema.values import JobState, Status
-from zhero._model.schema.versions import NO_VERSION
 
 from ..coverage import count_exemption
 from ..processes.node import SimNode

@@ -13,8 +13,8 @@ A job whose task no live member can run, or whose queue no such member serves, i
 from collections import Counter
 from collections.abc import Iterator
 
+from zhero._core.shard.permits import StartForecast
 from zhero._core.shard.shard import Shard
-from zhero._core.shard.start_forecast import StartForecast
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.stored_as_jobs import SCHEDULE_TASK, WORKFLOW_TASK

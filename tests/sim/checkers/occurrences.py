@@ -28,8 +28,8 @@ from zhero._core.shard.shard import Shard
 from zhero._model.schema.entries import Imported, ScheduleSet
 from zhero._model.schema.ids import NO_JOB
 from zhero._model.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
+from zhero._model.schema.timestamps import Version
 from zhero._model.schema.values import Run, TaskSpec
-from zhero._model.schema.versions import Version
 
 from ..coverage import count_exemption
 from ..environment.calendar import SKEW_MAX_MS, next_cron_time, period_ms

@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Protocol
 
 from zhero._core.draining.clients import LINGER_MS
-from zhero._core.draining.deadlines import STOP_MS
+from zhero._core.draining.remaining_jobs import STOP_MS
 from zhero._core.engine.engine import Engine
 from zhero._core.replication.log import ShardLog
 from zhero._core.shard.apply.moves import import_chunk

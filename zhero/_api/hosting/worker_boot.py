@@ -18,8 +18,7 @@ from importlib import import_module
 from types import FrameType
 from typing import Any
 
-from zhero._runtime.settings.process_kind import is_development_server, is_reloader, is_test
-from zhero._runtime.settings.uwsgi import uwsgi_module
+from zhero._runtime.settings.process_kind import is_development_server, is_reloader, is_test, uwsgi_module
 from zhero._system.diagnostics.logger import LOG
 
 LOADERS = (

@@ -60,11 +60,11 @@ from zhero._runtime.executor.forks import watch_forks
 from zhero._runtime.executor.handlers import Handler
 from zhero._runtime.executor.main_module import is_importing_tasks, refuse_while_imported
 from zhero._runtime.history.service import HistoryConfig, HistoryService
-from zhero._runtime.network.fixed_port import REQUESTS_DRAIN_S, open_when_port_is_free
 from zhero._runtime.network.network import NetworkConfig
+from zhero._runtime.network.ports import REQUESTS_DRAIN_S, open_when_port_is_free
 from zhero._runtime.settings import resolve as settings
+from zhero._runtime.settings.fields import slot_pools
 from zhero._runtime.settings.process_kind import is_reloader, is_server_worker, wait_for_reloader
-from zhero._runtime.settings.queues import slot_pools
 from zhero._runtime.settings.settings import DEVELOPMENT_ORIGIN, DRAIN_S, SETTINGS
 from zhero._runtime.storage.journal.location import JournalLocation
 from zhero._system.concurrency.blocking import running_loop

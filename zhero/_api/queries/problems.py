@@ -9,7 +9,7 @@ from pathlib import Path
 from zhero._model.schema.ids import NodeId
 from zhero._model.views.models import ClusterView
 from zhero._model.views.problems import Problem, StrandedJobs, find_problems
-from zhero._runtime.discovery.mounts import LOCAL_DISK_HINT, network_warning
+from zhero._runtime.discovery.surroundings import LOCAL_DISK_HINT, network_warning
 from zhero._runtime.settings.fields import AUTO
 from zhero._runtime.settings.resolve import resolve
 from zhero._runtime.settings.settings import Settings

@@ -1,6 +1,6 @@
 """The retry of a failed job from one of its durable steps."""
 
-from zhero._model.codec.rewind import calls_in, without_calls
+from zhero._model.codec.step_record import calls_in, without_calls
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import ActionResult, FindJob, RetryFailedJob
 from zhero._model.schema.values import JobState

@@ -14,7 +14,7 @@ from zhero._model.schema.ids import JobId, format_job_id
 from zhero._model.schema.requests import ActionResult, CancelJob, JobList
 from zhero._model.schema.selectors import Selector
 from zhero._model.schema.stored_as_jobs import is_bookkeeping
-from zhero._model.schema.versions import NO_VERSION, Version
+from zhero._model.schema.timestamps import NO_VERSION, Version
 from zhero._model.views.models import to_datetime
 from zhero._runtime.channel import Channel
 from zhero._system.errors import NotReached, ParamsInvalid

@@ -13,9 +13,8 @@ Every run of a job starts at the top of its function. The job's checkpoint is a 
     patches.py        `patched`
     continuing.py     `Continue`
     run.py            one run: the stages of a call, and the calls of a cancelled job
-    state.py          what the branches of the run share, and how the run ends
+    state.py          what the branches of the run share, its writes to the record, and its end
     transactions.py   the commit and the rollback of a try in the sessions of FastAPI dependencies
-    writer.py         appending to the record
     names.py          the rule for names and keys
     saved_errors.py   the saved form of a step's error
     parts.py          saving, withdrawing and replaying the output of steps
@@ -23,28 +22,22 @@ Every run of a job starts at the top of its function. The job's checkpoint is a 
 
 The job's mailbox, which the core keeps (`_model/schema/mail.py`):
 
-    mail.py            the run's copy of it, and waiting for a letter
-    plain_readers.py   receiving a plain message
-    queue_readers.py   receiving queued messages
+    mail.py      the run's copy of it, and waiting for a letter
+    readers.py   receiving queued and plain messages
 
 Which saved call belongs to which call of the code:
 
     replay.py           the identity of a call, and which saved calls the run has claimed
     arguments.py        the hash of a step's arguments
-    captured.py         the objects and variables that count as arguments
     new_calls.py        the rule that a new call follows all saved ones
     twins.py            parallel branches that begin with equal calls
     order.py            the order in which parallel branches get their saved outcomes
-    semaphores.py       branches that reach a semaphore in another order
 
 How a job waits:
 
-    waits.py               when the run is suspended
+    waits.py               whether the run lingers, is suspended or waits in memory
     suspension.py          the proof that it can be suspended
-    lingering.py           waiting briefly for a letter, to save a replay
-    memory.py              waiting in memory, without that proof
     timeouts.py            saving and replaying the timeouts of asyncio and AnyIO
-    foreign_timers.py      refusing any other timer around a call
     branches.py            the asyncio tasks of a job
     inspector.py           when those tasks are read, and what happens if that fails
     asyncio_internals.py   how they are read

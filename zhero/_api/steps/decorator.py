@@ -24,9 +24,9 @@ from zhero._model.codec.type_forms import signature_of
 from zhero._model.schema.idempotency import KEY_BYTES
 from zhero._runtime.executor.backoff import Backoff, retry_delay_ms
 from zhero._runtime.executor.context import CURRENT_STEP, INLINE, CurrentStep
-from zhero._runtime.executor.groups import matches
 from zhero._runtime.executor.lost_context import watch_threads
 from zhero._runtime.executor.output import StepTry
+from zhero._runtime.executor.results import matches
 from zhero._system.concurrency.blocking import drive, running_loop
 from zhero._system.errors import Discard, ParamsInvalid, Signal, StepChanged, TaskInvalid
 from zhero._system.units import Duration

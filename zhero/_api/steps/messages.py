@@ -32,8 +32,7 @@ from ..tasks.task import Task
 from ..tasks.template import HubBase, definition_of
 from .names import check_name
 from .own_calls import digest_of, once
-from .plain_readers import PlainReader
-from .queue_readers import QUEUE_NAME_MAX_BYTES, reader_of
+from .readers import QUEUE_NAME_MAX_BYTES, PlainReader, reader_of
 from .replay import Request
 from .run import Run, run_for_wait
 from .sending import Sending, deliver, deliver_or_start

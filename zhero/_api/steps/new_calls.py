@@ -10,15 +10,15 @@ import time
 from collections import deque
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
+from typing import Any
 
 from zhero._model.codec.step_record import CallId
 from zhero._system.errors import StepChanged
 
-from .branches import SETTLE_S, JobTasks, current_branch, settle
+from .branches import SETTLE_S, JobTasks, current_branch, settle, shield_from_anyio
 from .names import describe
 from .order import LATE_TURN_S, ReplayOrder
 from .replay import EARLY, Replay, Request
-from .semaphores import acquire_again, release_contended
 from .state import RunState
 from .suspension import find_work
 from .waits import Waits
@@ -184,3 +184,39 @@ class NewCalls:
         self._inspect_at[is_new_call] = now + SETTLE_S
         work = await find_work(self._state, self._waits.branches().union([*held]))
         return work is None and claim_count == self._replay.claim_count
+
+
+# --- semaphores -------------------------------------------------------------------------------------------------------
+# Let the branches that have saved calls pass a semaphore before those with new calls.
+#
+# Branches can reach a semaphore in another order in each run. A new call waits until the saved calls of its step are
+# replayed, so it must not keep the permit that their branches need.
+
+
+def release_contended(tasks: JobTasks, branches: Collection[object]) -> dict[object, object]:
+    """Release a semaphore of each of some branches, if another task waits for it. Return those semaphores by branch."""
+    released: dict[object, object] = {}
+    for semaphore, holders in tasks.contended:
+        if len(holders) < 2:  # It may be a mutex, whose block no other branch may enter.
+            continue
+        for task in [task for task in holders if task in branches and task not in released]:
+            if hasattr(semaphore, "release_on_behalf_of"):  # AnyIO's `CapacityLimiter`
+                semaphore.release_on_behalf_of(task)
+            else:
+                semaphore.release()
+            released[task] = semaphore
+    return released
+
+
+async def acquire_again(semaphore: Any) -> None:
+    """Acquire a semaphore even if the caller is cancelled, because its `async with` block will release it."""
+    cancellation = None
+    while True:
+        try:
+            with shield_from_anyio():
+                await semaphore.acquire()
+            break
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation

@@ -1,8 +1,7 @@
 """The output of durable steps: a step's parts are saved with its result, or withdrawn if its try fails."""
 
 from zhero._model.codec.output import split_parts
-from zhero._model.codec.recorded_output import layout_entry, recorded_output
-from zhero._model.codec.step_record import RecordEntry
+from zhero._model.codec.step_record import RecordEntry, layout_entry, recorded_output
 from zhero._runtime.executor.context import ON_OUTPUT, RunningJob
 from zhero._runtime.executor.output import StepTry
 

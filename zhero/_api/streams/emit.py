@@ -1,8 +1,11 @@
-"""The function `zhero.emit`."""
+"""`zhero.emit`, and the items of the stream that it writes."""
+
+from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from zhero._model.codec.values import decode, encode
 from zhero._model.views.redaction import HIDDEN, Redactor, safe_repr
@@ -11,6 +14,7 @@ from zhero._runtime.executor.context import CURRENT_STEP, INLINE, ON_OUTPUT, RUN
 from zhero._runtime.executor.step_scope import SCOPE
 from zhero._system.concurrency.thread_context import has_context_of_pool
 from zhero._system.errors import NotRunning, ParamsInvalid
+from zhero._system.lazy_dataclass import dataclass
 
 _HIDDEN_PART = encode(HIDDEN, "part")
 
@@ -82,3 +86,28 @@ def _redact(redactors: list[Redactor], part: bytes) -> bytes:
         if redactor.redact(text) != text or safe_repr(redacted).count(HIDDEN) > text.count(HIDDEN):
             part = encode(redacted, "part")
     return part
+
+
+# --- part -------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A value that a job has emitted, or the notice that all earlier values are withdrawn.
+
+    Example:
+        ```python
+        async for part in node.stream(job_id, after=cursor):
+            text = "" if part.reset else text + part.value
+            cursor = part.cursor
+        ```
+
+    Attributes:
+        cursor: The place after this part. Pass it as `after` to continue there, in any process.
+        value: The value that the job has passed to `emit`, or None if `reset` is true.
+        reset: Whether the reader must discard what it has received. The output then follows from its start.
+    """
+
+    cursor: str
+    value: Any
+    reset: bool = False

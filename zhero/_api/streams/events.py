@@ -16,7 +16,7 @@ from zhero._model.codec.output import parse_cursor
 from zhero._runtime.channel import channel_of
 from zhero._system.concurrency.greenlets import has_gevent_threads
 from zhero._system.concurrency.iteration import TimedIterator, iterate
-from zhero._system.concurrency.stop_signals import watch_stop_signals
+from zhero._system.concurrency.server_exit import watch_stop_signals
 from zhero._system.errors import (
     JobFailed,
     JobNotFound,
@@ -27,7 +27,7 @@ from zhero._system.errors import (
     ParamsInvalid,
 )
 
-from .part import Part
+from .emit import Part
 from .progress import FINAL_STATES, ResultSource, State, each_state, find_state, state_after
 from .reader import Batches, Target, find_target, read_batches
 from .texts import to_browser_json

@@ -7,13 +7,15 @@ from dataclasses import asdict
 from typing import Any, Protocol, cast
 
 from zhero._model.schema.ids import JobId
+from zhero._model.schema.members import Incarnation
+from zhero._model.schema.requests import FindJob
 from zhero._model.views.models import JobView
 from zhero._model.views.outcomes import Outcomes
 from zhero._runtime.channel import Channel, HasChannel, channel_of
-from zhero._system.errors import JobFailed, JobNotFound, ResultExpired
+from zhero._system.errors import JobFailed, JobNotFound, NotReached, ResultExpired
 
-from ..queries.jobs import queued_view, with_job_id
-from .states import each_view
+from ..queries.changes import Changes
+from ..queries.jobs import look_up_view, queued_view, with_job_id
 
 STATES_WITHOUT_FAILURE = ("succeeded", "cancelled", "expired", "skipped")
 FINAL_STATES = (*STATES_WITHOUT_FAILURE, "failed")
@@ -91,3 +93,28 @@ async def _final_state(hub: ResultSource, job_id: str, timeout_s: float | None) 
     if not (ran := statuses - {"skipped", "expired"}):  # as in `broadcast_outcome`
         return "expired" if "expired" in statuses else "skipped"
     return ran.pop() if ran in ({"succeeded"}, {"cancelled"}) else "failed"
+
+
+# --- states -----------------------------------------------------------------------------------------------------------
+
+INTERVAL_S = 0.1
+"""The shortest time between two views."""
+
+
+async def each_view(channel: Channel, job: JobId, ended: asyncio.Future[Any]) -> AsyncGenerator[JobView]:
+    """Yield the view of an unfinished job now and after each change, and end with the job.
+
+    Args:
+        ended: The caller's wait for the job's outcome, from which the caller then builds the final view.
+    """
+    previous: JobView | None = None
+    names: dict[Incarnation, str] = {}
+    changes = Changes(channel, job, ended, INTERVAL_S)
+    while not ended.done():
+        info, view = None, previous
+        with suppress(JobNotFound, NotReached):  # The job is just finishing, or is moving to another node.
+            info, view = await look_up_view(channel, FindJob(job), names)
+        if view != previous and view is not None and view.state != "dead" and not ended.done():
+            yield view
+        previous = view
+        await changes.wait(info)

@@ -5,13 +5,15 @@ and so decides whether the reader continues or is reset.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+import math
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import aclosing, closing, suppress
 from typing import NamedTuple
 
 from zhero._model.codec.output import Batch, Cursor, Output, parse_cursor, unpack_stored
 from zhero._model.codec.output_polls import News, Want
-from zhero._model.codec.recorded_output import stored_output
+from zhero._model.codec.step_record import stored_output
 from zhero._model.codec.values import decode
 from zhero._model.rules.search import is_suspension
 from zhero._model.schema.continuations import continuation_of
@@ -21,13 +23,16 @@ from zhero._model.schema.requests import AwaitResult, FindJob, JobResult, Refuse
 from zhero._model.schema.values import JobInfo, JobState, Status
 from zhero._model.views.outboxes import RELAY_WAIT_S
 from zhero._model.views.outcomes import error_from_outcome
-from zhero._runtime.channel import Channel, error_for
-from zhero._system.errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, OutputTruncated, ParamsInvalid
+from zhero._runtime.channel import Channel, error_for, require_no_event_loop
+from zhero._runtime.executor.context import RUNNING, current
+from zhero._system.concurrency.greenlets import has_gevent_threads
+from zhero._system.concurrency.iteration import TimedIterator, iterate
+from zhero._system.errors import NO_MEMBER_HAS_JOB, JobNotFound, NotReached, NotRunning, OutputTruncated, ParamsInvalid
 
 from ..queries.changes import Changes
 from ..queries.jobs import check_job_id, look_up, with_job_id
 from ..queries.outboxed_jobs import await_relay
-from .part import Part
+from .emit import Part
 from .polling import await_news, find_news
 
 LOOKUP_INTERVAL_S = 0.01
@@ -254,3 +259,55 @@ class _Reader:
 
 def _generation_of(info: JobInfo) -> int:
     return continuation_of(info.carried).generation
+
+
+# --- blocking ---------------------------------------------------------------------------------------------------------
+# Read a stream in a thread that has no event loop.
+
+CANCELLATION_CHECK_S = 0.25
+"""The interval at which a job that reads a stream checks whether it must stop. Nothing notifies a job's thread."""
+
+
+def each_part_sync(channel: Channel, batches: Batches, timeout_s: float | None) -> Generator[Part]:
+    require_no_event_loop("stream_sync()", "use `async for part in ....stream()` here")
+    if has_gevent_threads():  # The event loop of `iterate` would appear to run in every greenlet.
+        raise NotRunning("stream_sync() does not work under gevent: read the stream in a process without gevent")
+
+    def read() -> Generator[Part]:
+        with closing(each_sync(channel, batches, timeout_s)) as lists:
+            for parts in lists:
+                yield from parts
+
+    return read()
+
+
+def each_sync[T](channel: Channel, items: AsyncGenerator[T], timeout_s: float | None = None) -> Generator[T]:
+    """Yield the items, and block between them. The current job releases its slot meanwhile.
+
+    Raises:
+        TimeoutError: No item has arrived for `timeout_s`.
+        asyncio.CancelledError: The current job has been asked to stop.
+    """
+
+    async def read() -> AsyncGenerator[T]:
+        async with aclosing(TimedIterator(items)) as iterator:
+            with suppress(StopAsyncIteration):
+                while True:
+                    yield await _next_item(iterator, timeout_s)
+
+    return iterate(read(), channel.waiting_sync)
+
+
+async def _next_item[T](iterator: TimedIterator[T], timeout_s: float | None) -> T:
+    is_in_job = RUNNING.get(None) is not None
+    until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    while not (is_in_job and current().cancelled):
+        wait_s = min(until_s - time.monotonic(), CANCELLATION_CHECK_S if is_in_job else math.inf)
+        if item := await iterator.next(None if wait_s == math.inf else wait_s):
+            return item
+        if time.monotonic() >= until_s:
+            raise TimeoutError(
+                f"the stream has yielded no part for {timeout_s} s. The job is not cancelled: to continue, pass the "
+                "`cursor` of the last part as `after`"
+            )
+    raise asyncio.CancelledError

@@ -15,8 +15,7 @@ from zhero._system.errors import ParamsInvalid, Signal, TaskInvalid
 from zhero._system.units import Duration
 
 from .batch_definition import BatchDefinition
-from .batch_limits import permit_task_of
-from .batch_options import BATCH_OPTION_NAMES, parse_batch_options
+from .batch_options import BATCH_OPTION_NAMES, parse_batch_options, permit_task_of
 from .definition import TaskDefinition
 from .function_task import FunctionTask
 from .functions import is_method

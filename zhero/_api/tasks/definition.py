@@ -9,15 +9,18 @@ from types import ModuleType
 from typing import Any, Literal
 
 from zhero._model.codec.changes import dump_unchanged
-from zhero._model.codec.equality import is_same
-from zhero._model.codec.sensitive import sensitive_values
-from zhero._model.codec.shapes import encode_shape
+from zhero._model.codec.equality import encode_shape, is_same
+from zhero._model.codec.function_adapter import scope_of
+from zhero._model.codec.secret_types import marks_of
+from zhero._model.codec.sensitive import ALL_ARGUMENTS, RESULT, is_secret_name, sensitive_values
+from zhero._model.codec.type_forms import signature_of
 from zhero._model.codec.values import decode_dict, encode
 from zhero._model.cron.expressions import split_zone
 from zhero._model.rules.search import Selection
 from zhero._model.schema.constraints import UniqueRule
 from zhero._model.schema.definitions import CLAIMS_NAME
 from zhero._model.schema.definitions import Definition as Code
+from zhero._model.schema.limits import SENSITIVE_MAX_COUNT
 from zhero._model.schema.values import TaskSpec
 from zhero._model.views.internal_tasks import is_internal_task
 from zhero._model.views.redaction import HIDDEN, Redactor
@@ -30,7 +33,6 @@ from .failures import retries_timeouts, with_retry_policy
 from .function_names import bound_values, function_name, hides_function, identify_code, other_modules
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .job_context import only_with_context
-from .marks import marks_of_task
 from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
 from .overrides import overrides_for, with_overrides
@@ -429,3 +431,32 @@ def _identify(options: ParsedOptions, function: Callable[..., Any], declaration:
     file, digest = identify_code(function)
     file = CLAIMS_NAME if options.claims_name else file
     return Code(name, file, digest, options.spec.version, other_modules=other_modules(declaration))
+
+
+# --- marks ------------------------------------------------------------------------------------------------------------
+
+
+def marks_of_task(spec: TaskSpec, signature: Signature, function: Callable[..., Any]) -> tuple[str, ...]:
+    """Return the names of the parameters and fields whose values are redacted. The declared ones come first."""
+    adapter = signature.adapter
+    by_parameter = {
+        name: marks_of(name, *hint, spec.sensitive)
+        for name, hint in adapter.hints().items()
+        if name not in signature.dependencies.names
+    }
+    marks = marks_of(RESULT, signature_of(function).return_annotation, scope_of(function), spec.sensitive)
+    marks.update(*by_parameter.values())
+    if signature.takes_dict:
+        marks |= marks_of(ALL_ARGUMENTS, *adapter.dict_hint(), spec.sensitive)
+    elif adapter.kwargs_name in marks:  # These arguments are stored under the names that the caller has chosen.
+        marks.add(ALL_ARGUMENTS)
+    for limit in spec.limits:
+        # The engine does not look into the key of a limit. It hides the key only if its whole parameter has a mark.
+        name, *path = limit.by.split(".")
+        is_named = any(part in marks or is_secret_name(part) for part in (name, *path))
+        if name and (is_named or ALL_ARGUMENTS in marks or (by_parameter.get(name) and not path)):
+            marks.add(name)
+    implied = sorted(marks.difference(spec.sensitive))
+    if len(spec.sensitive) + len(implied) > SENSITIVE_MAX_COUNT:
+        return (ALL_ARGUMENTS, RESULT, *spec.sensitive, *implied)[:SENSITIVE_MAX_COUNT]
+    return (*spec.sensitive, *implied)

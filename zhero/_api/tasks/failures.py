@@ -9,8 +9,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from zhero._model.schema.values import Status
-from zhero._runtime.executor.groups import find_signal, matches
-from zhero._runtime.executor.results import NonRetryable
+from zhero._runtime.executor.results import NonRetryable, find_signal, matches
 from zhero._system.errors import JobTimedOut
 
 from .middleware import Call

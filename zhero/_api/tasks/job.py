@@ -28,7 +28,7 @@ from .times import timeout_s
 if TYPE_CHECKING:
     from zhero._model.views.models import JobView
 
-    from ..streams.part import Part
+    from ..streams.emit import Part
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -201,7 +201,7 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             ZheroError: The job came from `enqueue_soon` and was not accepted; see `wait_accepted`.
         """
-        from ..streams.states import each_view
+        from ..streams.progress import each_view
 
         ended = asyncio.ensure_future(self._wait_finished(None))
         previous: JobView | None = None
@@ -217,7 +217,7 @@ class Job(Generic[R_co]):
 
     def follow_sync(self) -> Generator[JobView]:
         """Yield the snapshots of `follow`, and block between them. Use this in a thread with no event loop."""
-        from ..streams.blocking import each_sync
+        from ..streams.reader import each_sync
 
         require_no_event_loop("follow_sync()", "use `async for view in job.follow()` here")
         if has_gevent_threads():  # The event loop of `iterate` would appear to run in every greenlet.
@@ -258,7 +258,7 @@ class Job(Generic[R_co]):
             asyncio.CancelledError: The caller is a job that has been asked to stop.
             ZheroError: Any error that `stream` raises.
         """
-        from ..streams.blocking import each_part_sync
+        from ..streams.reader import each_part_sync
 
         return each_part_sync(self._channel, self._batches(after), timeout_s(timeout))
 

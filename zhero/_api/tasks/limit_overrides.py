@@ -16,8 +16,7 @@ from zhero._system.diagnostics.spelling import did_you_mean
 from zhero._system.errors import NotReached, ParamsInvalid
 from zhero._system.units import Duration
 
-from .limit_keys import Key, encode_plain
-from .limit_lookup import look_up, name_of
+from .limit_lookup import Key, encode_plain, look_up, name_of
 from .limits import parse_rate
 from .template import HubBase
 from .times import time_left_ms

@@ -28,8 +28,7 @@ from zhero._model.schema.payloads import (
 from zhero._model.schema.requests import Enqueue
 from zhero._model.schema.tags import labels_of, tag_headers, tags_of
 from zhero._runtime.executor.context import RUNNING, end_timeout, restore_variables
-from zhero._runtime.executor.groups import find_signal, has_only_signals
-from zhero._runtime.executor.results import CompositeResult
+from zhero._runtime.executor.results import CompositeResult, find_signal, has_only_signals
 from zhero._system.errors import ConfigError, ParamsInvalid
 from zhero._system.lazy_dataclass import dataclass
 

@@ -56,14 +56,13 @@ from ..replication.log import LocalShards, ShardLog
 from ..replication.primary import Replicator
 from ..replication.readiness import Readiness
 from ..shard.batches import split_put
-from ..shard.custom_ids import can_free_id, has_custom_id
+from ..shard.other_ids import can_free_id, has_custom_id
 from ..shard.result_store import TOMBSTONE_MIN_MS
 from ..shard.shard import Shard
 from .due_times import DueTimes
 from .erasure_guard import BEING_ERASED, ErasureGuard
 from .flows import flow_entries, has_at_most_once_job, total_params_bytes, validate_flow
-from .headers import JobHeaders
-from .job_options import check_job_options
+from .headers import JobHeaders, check_job_options
 from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4

@@ -29,7 +29,7 @@ from zhero._model.schema.requests import (
 )
 from zhero._model.schema.values import JobInfo, JobState, Pause
 
-from .deaths import latest_deaths
+from .health import latest_deaths
 
 _flatten = chain.from_iterable
 

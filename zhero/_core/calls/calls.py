@@ -42,8 +42,7 @@ from zhero._model.schema.requests import (
 )
 from zhero._model.schema.timestamps import earliest
 
-from ..dispatch.waiters import Waiters
-from ..dispatch.watches import Watches
+from ..dispatch.waiters import Waiters, Watches
 from ..effects.buffer import EffectBuffer
 from ..membership.founding import Founding
 from ..membership.member_list import MemberList

@@ -18,7 +18,7 @@ from zhero._model.schema.requests import (
     Refusal,
     Refused,
 )
-from zhero._model.schema.scheduled_runs import scheduled_run_of
+from zhero._model.schema.schedules import scheduled_run_of
 from zhero._model.schema.waits import Blocker
 
 from ..membership.majority import Majority

@@ -17,7 +17,7 @@ from zhero._model.schema.timestamps import deadline_after
 from zhero._model.schema.values import Header, TaskSpec
 from zhero._model.schema.workflows import NEVER_MS, PROVISIONAL, StepInput, StepSpec
 
-from .job_options import check_job_options
+from .headers import check_job_options
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:

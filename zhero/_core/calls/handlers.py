@@ -8,17 +8,15 @@ from zhero._model.schema.overrides import ListOverrides
 from zhero._model.schema.requests import ChangeSchedule, Enqueue
 from zhero._system.lazy_dataclass import dataclass
 
-from .child_calls import ChildCalls
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
 from .gather import CLUSTER_QUERIES
 from .history_calls import HistoryCalls
 from .job_calls import JobCalls
-from .mail_calls import MailCalls
+from .mail_calls import ChildCalls, MailCalls
 from .override_calls import OverrideCalls
-from .plan_calls import DynamicScheduleCalls
 from .restores import Restores
-from .schedule_calls import ScheduleCalls
+from .schedule_calls import DynamicScheduleCalls, ScheduleCalls
 
 QUERIES = (*CLUSTER_QUERIES, AskHistory, ListOverrides)
 RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)

@@ -45,12 +45,11 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from .counters import ClusterCounters
-from .deaths import witnessed_deaths
+from .health import NeededTasks, unfinished_runs, witnessed_deaths
 from .named_queues import NamedQueues
 from .override_upkeep import OverrideUpkeep
 from .override_usage import usage_with_overrides
 from .reported_shards import ReportedShards
-from .stuck_work import NeededTasks, unfinished_runs
 from .wait_reasons import WaitExplainer
 
 

@@ -23,8 +23,7 @@ from zhero._model.schema.values import Failure, JobInfo, JobState, Outcome, Sort
 from zhero._model.schema.waits import Wait
 
 from ..shard.shard import Shard
-from .header_filter import HeaderFilter
-from .selection import Selection
+from .selection import HeaderFilter, Selection
 
 SCAN_COUNT = 2_000
 """How many jobs are examined for one page of a job listing."""

@@ -42,7 +42,7 @@ from ..failover.awaited_journals import AwaitedJournals
 from ..failover.hold_rules import hold_unconfirmed_transfers
 from ..failover.owner import Ownership
 from ..failover.placement import Placement
-from ..failover.transfer_copies import letter_receipts, merge_transferred
+from ..failover.transferred import letter_receipts, merge_transferred
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role

@@ -14,13 +14,13 @@ from zhero._model.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from zhero._model.schema.values import Header, JobState, Pause, WorkKey
 from zhero._model.schema.waits import LimitUsage, Wait
 
-from ..dispatch.primary.host_limits import HostLimits
 from ..dispatch.primary.unique import newer_duplicate
+from ..dispatch.primary.workers import HostLimits
 from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards
 from ..replication.readiness import Readiness
+from ..shard.permits import StartForecast
 from ..shard.shard import Shard
-from ..shard.start_forecast import StartForecast
 from ..shard.steps import SCANNED_STEPS_MAX_COUNT
 
 

@@ -26,7 +26,7 @@ from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
 from ..replication.backup import Replica, Replicas
 from ..replication.roles import BackupRole
-from ..replication.witnessed import size_bytes
+from ..replication.unreplicated import size_bytes
 from ..shard.lineage import intake_log_id
 
 RECORD_MAX_COUNT = 16

@@ -48,7 +48,7 @@ def erase_jobs(log: ShardLog, records: list[JobRecord], now_ms: int) -> None:
         else:
             parcels += _report_to_parents(log, record, now_ms)
             append_with(log, Done([record.job], [_CANCELLED], now_ms), parcels)
-    # A merge then enqueues a call again that has replaced one of these jobs in a partition (`replaced_calls.py`).
+    # A merge then enqueues a call again that has replaced one of these jobs in a partition (`unique.py`).
     calls = [FinishedCall(it.job, key.key, key.called_at_ms) for it in records if (key := it.header.unique)]
     if calls := [call for call in calls if call.called_at_ms]:
         log.append(Imported(log.id, Chunk(finished_calls=calls)))

@@ -12,17 +12,22 @@ A failure and its `on_failure` job form one atomic batch in the log, so no repli
 from dataclasses import replace
 from functools import reduce
 
-from zhero._model.schema.cleanups import is_cleanup
+from zhero._model.rules.search import is_suspension
+from zhero._model.schema.cleanups import CLEANUP_HEADER, CancelledJob, is_cleanup
+from zhero._model.schema.continuations import fresh_start_in
 from zhero._model.schema.entries import Adopted, Done, MarkedFailed, Put
-from zhero._model.schema.idempotency import salt_of, salted
-from zhero._model.schema.ids import JobId, display_id, failure_job_id
-from zhero._model.schema.payloads import INTERNAL_HEADER_PREFIX
+from zhero._model.schema.idempotency import idempotency_key, salt_of, salted
+from zhero._model.schema.ids import JobId, cleanup_job_id, display_id, failure_job_id
+from zhero._model.schema.payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders
 from zhero._model.schema.records import JobRecord, failure_of
-from zhero._model.schema.stored_output import without_output
-from zhero._model.schema.tags import labels_of
+from zhero._model.schema.schedules import SCHEDULED_RUN_HEADER, scheduled_run_of
+from zhero._model.schema.stored_output import split_output, with_output, without_output
+from zhero._model.schema.tags import CALLED_AFTER_HEADER, labels_of
+from zhero._model.schema.timestamps import NO_VERSION
 from zhero._model.schema.values import (
     EXPIRED,
     SNOOZE_KINDS,
+    STEP_RECORD_PREFIX,
     Failure,
     Header,
     JobState,
@@ -31,11 +36,10 @@ from zhero._model.schema.values import (
     expired_retry,
     is_expired_retry,
 )
-from zhero._model.schema.versions import NO_VERSION
+from zhero._model.schema.workflows import PROVISIONAL
 
 from ..replication.log import ShardLog
-from .cleanups import cleanup_jobs
-from .kept_output import with_last_output, within_max_bytes
+from ..shard.shard import Shard
 from .remains import append_with, parcels_at_end
 
 SHORT_MESSAGE_MAX_LENGTH = 200
@@ -180,3 +184,68 @@ def _encode_arguments(record: JobRecord, failure: Failure, parameters: tuple[str
 def _encode_text(text: str) -> bytes:
     data = text.encode(errors="replace")
     return (bytes([0xA0 + len(data)]) if len(data) < 32 else b"\xdb" + len(data).to_bytes(4)) + data
+
+
+# --- cleanups ---------------------------------------------------------------------------------------------------------
+# The cleanup job of a job that is cancelled while it is suspended; see `_model/schema/cleanups.py`.
+#
+# The cancellation and its cleanup job form one atomic batch, like a failure and its handler.
+
+
+def cleanup_jobs(shard: Shard, entry: Done, last_run: Outcome | None) -> list[Put]:
+    """Return the cleanup jobs of the jobs that an entry cancels. `append_final` describes `last_run`."""
+    cancelled = [job for job, it in zip(entry.jobs, entry.outcomes, strict=True) if it.status is Status.CANCELLED]
+    records = filter(None, map(shard.jobs.stored_records.get, cancelled))
+    puts = [_cleanup_job(shard, it, entry.at_ms) for it in records if _needs_cleanup(it, last_run or it.outcome)]
+    # Another copy of the job may have been cancelled too.
+    return [put for put in puts if not ((job := put.jobs[0][0]) in shard or shard.is_gone(job))]
+
+
+def _needs_cleanup(record: JobRecord, last_run: Outcome | None) -> bool:
+    if last_run is None or not is_suspension(last_run.failure) or fresh_start_in(last_run.result) is not None:
+        return False
+    # The code that has begun an older record does not expect its `finally` blocks to run.
+    if not record.checkpoint.startswith(STEP_RECORD_PREFIX):
+        return False
+    return record.header.scope == "any" and not (record.superseded_by or is_cleanup(record.header))
+
+
+def _cleanup_job(shard: Shard, record: JobRecord, at_ms: int) -> Put:
+    job, header = record.job, record.header
+    _, number = shard.occurrences.get(job, ("", 0))
+    key, had_turn = idempotency_key(job, header), shard.queue.has_turn(job)
+    cancelled = CancelledJob(key, number, record.attempt, had_turn, display_id(job, header.key))
+    carried = (*_inherited(header.carried), (CLEANUP_HEADER, cancelled.text))
+    header = replace(header.with_key(""), carried=carried, unique=None, step=None, on_failure=None)
+    header = replace(header, expires_ms=0, due_after_ms=0)
+    # The shard remembers a keyed id, so a merge recognizes a copy of a cleanup job that has finished.
+    jobs = [(cleanup_job_id(cancelled.idempotency_key), record.params)]
+    return Put(header, jobs, at_ms, keyed=True, more=True, checkpoint=record.checkpoint)
+
+
+def _inherited(carried: CarriedHeaders) -> CarriedHeaders:
+    """Return the headers that a replay must see again. A scheduled run keeps its time, but not its deadline."""
+    headers = dict([pair for pair in carried if pair != PROVISIONAL and pair[0] != CALLED_AFTER_HEADER])
+    if (times := scheduled_run_of(carried)) is not None:
+        headers[SCHEDULED_RUN_HEADER] = times._replace(start_by_ms=0).text
+    return tuple(headers.items())
+
+
+# --- kept output ------------------------------------------------------------------------------------------------------
+# The output that a job keeps when it has not succeeded. Only another run withdraws it.
+#
+# A worker adds the output of a run to its outcome, unless the run is suspended, because the step record then has it.
+
+
+def with_last_output(log: ShardLog, record: JobRecord | None, outcome: Outcome, last_run: Outcome | None) -> Outcome:
+    """Return the outcome of a job that is cancelled or has expired, together with the output of its last run."""
+    if record is None or outcome.result or record.header.scope == "all":
+        return within_max_bytes(log, outcome)
+    earlier = last_run or record.outcome
+    output = (earlier and split_output(earlier)[1]) or (record.checkpoint and log.pack_output(record))
+    return within_max_bytes(log, with_output(outcome, output)) if output else outcome
+
+
+def within_max_bytes(log: ShardLog, outcome: Outcome) -> Outcome:
+    """Remove the output if the shard is full. Admission has counted the arguments of a job, but not its output."""
+    return outcome if log.shard.kept_bytes < log.shard.limits.jobs_max_bytes else without_output(outcome)

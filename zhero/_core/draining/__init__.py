@@ -28,10 +28,7 @@ in threads, which cannot be interrupted.
 
     draining.py         the steps of the shutdown, in order
     reasons_to_stay.py  why the node has not left yet
-    deadlines.py        the times at which the node gives up waiting
-    successors.py       which member receives the shards
-    remaining_jobs.py   whether the node starts further jobs
+    remaining_jobs.py   whether the node starts further jobs, until when, and which member receives the shards
     clients.py          the notices to clients
-    departure.py        the last step, in which the node leaves
-    losses.py           the count of the jobs that no other node has
+    departure.py        the last step, in which the node leaves and counts the jobs that no other node has
 """

@@ -25,12 +25,9 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from .clients import ClientNotices
-from .deadlines import AFTER_RUNS_MS, STOP_MS, Deadlines
-from .departure import Departure
-from .losses import LossCounter
+from .departure import Departure, LossCounter
 from .reasons_to_stay import ReasonsToStay, Stay, leave_announcement
-from .remaining_jobs import RemainingJobs
-from .successors import Successors
+from .remaining_jobs import AFTER_RUNS_MS, STOP_MS, Deadlines, RemainingJobs, Successors
 
 
 @dataclass(eq=False, repr=False)

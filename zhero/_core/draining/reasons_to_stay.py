@@ -22,8 +22,7 @@ from ..replication.backup import Replicas
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from .clients import ClientNotices
-from .deadlines import Deadlines
-from .remaining_jobs import RemainingJobs
+from .remaining_jobs import Deadlines, RemainingJobs
 
 
 class Stay(Enum):

@@ -17,7 +17,6 @@ from ..calls.absence import Absence
 from ..calls.admission import Admission
 from ..calls.call_order import CallOrder
 from ..calls.calls import Calls
-from ..calls.child_calls import ChildCalls
 from ..calls.cluster_calls import ClusterCalls
 from ..calls.courier import Courier
 from ..calls.deferred_calls import DeferredCalls
@@ -33,21 +32,20 @@ from ..calls.job_calls import JobCalls
 from ..calls.likely_primaries import LikelyPrimaries
 from ..calls.local_calls import LocalCalls
 from ..calls.lookup import JobLookup
-from ..calls.mail_calls import MailCalls
+from ..calls.mail_calls import ChildCalls, MailCalls
 from ..calls.named_queues import NamedQueues
 from ..calls.override_calls import OverrideCalls
 from ..calls.override_upkeep import OverrideUpkeep
-from ..calls.plan_calls import DynamicScheduleCalls
 from ..calls.replies import Replies
 from ..calls.reported_shards import ReportedShards
 from ..calls.restores import Restores
 from ..calls.routing import Routing
-from ..calls.schedule_calls import ScheduleCalls
+from ..calls.schedule_calls import DynamicScheduleCalls, ScheduleCalls
 from ..calls.tasks import TaskTables
 from ..calls.transfers import Transfers
 from ..calls.wait_reasons import WaitExplainer
 from ..calls.witness import Witness
-from ..dispatch.primary.assignment_checks import AssignmentChecks
+from ..dispatch.primary.assignment_checks import AssignmentChecks, StrayRuns
 from ..dispatch.primary.assignments import AssignmentSender
 from ..dispatch.primary.dispatcher import Dispatcher
 from ..dispatch.primary.dispositions import Dispositions
@@ -58,23 +56,18 @@ from ..dispatch.primary.finished import FinishedJobs
 from ..dispatch.primary.limit_pauses import LimitPauses
 from ..dispatch.primary.reruns import Reruns
 from ..dispatch.primary.results import ReportRouter
-from ..dispatch.primary.stray_runs import StrayRuns
 from ..dispatch.primary.unique import UniqueUpkeep
 from ..dispatch.primary.workers import Workers
 from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.shard_moves import ShardMoves
-from ..dispatch.waiters import Waiters
-from ..dispatch.watches import Watches
+from ..dispatch.waiters import Waiters, Watches
 from ..dispatch.worker.local_worker import LocalWorker
 from ..dispatch.workflows.runner import WorkflowRunner
 from ..draining.clients import ClientNotices
-from ..draining.deadlines import Deadlines
-from ..draining.departure import Departure
+from ..draining.departure import Departure, LossCounter
 from ..draining.draining import Draining
-from ..draining.losses import LossCounter
 from ..draining.reasons_to_stay import ReasonsToStay
-from ..draining.remaining_jobs import RemainingJobs
-from ..draining.successors import Successors
+from ..draining.remaining_jobs import Deadlines, RemainingJobs, Successors
 from ..effects.buffer import EffectBuffer
 from ..effects.runtime_probes import RuntimeProbes
 from ..failover.awaited_journals import AwaitedJournals

@@ -48,8 +48,8 @@ from zhero._model.schema.ids import NodeId
 from zhero._model.schema.journal import JournalContents, StoredSegment
 from zhero._model.schema.limits import NUMBER_MAX, Limits
 from zhero._model.schema.members import NO_TERM, ShardId
+from zhero._model.schema.timestamps import GENERATION
 from zhero._model.schema.values import JobState
-from zhero._model.schema.versions import GENERATION
 from zhero._system.errors import Bug
 
 from ..calls.absence import Absence

@@ -18,8 +18,8 @@ from ..dispatch.primary.reruns import Reruns
 from ..dispatch.primary.workers import Workers
 from ..dispatch.shard_moves import ShardMoves
 from ..dispatch.worker.assignments import Assignments
-from ..dispatch.worker.fences import Fences
 from ..dispatch.worker.primary_changes import PrimaryChanges
+from ..dispatch.worker.refusals import Fences
 from ..effects.buffer import EffectBuffer
 from ..membership.departures import Departures
 from ..membership.majority import Majority

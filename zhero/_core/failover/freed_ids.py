@@ -16,8 +16,8 @@ from zhero._model.schema.records import Chunk, JobProgress, JobRecord
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.primary.unique import append_successors
 from ..replication.log import ShardLog
-from ..shard.custom_ids import can_free_id
 from ..shard.lineage import INDEX_BITS, has_had
+from ..shard.other_ids import can_free_id
 from ..shard.result_store import call_mark, free_mark
 
 

@@ -16,12 +16,12 @@ from zhero._model.schema.members import NO_PRIMARY, Incarnation
 from zhero._model.schema.records import Chunk, JobRecord
 from zhero._model.schema.schedule_records import INACTIVE_PREFIX
 from zhero._model.schema.stored_as_jobs import RESTORE_TASK, SCHEDULE_TASK
+from zhero._model.schema.timestamps import NO_VERSION
 from zhero._model.schema.values import Header, JobState
-from zhero._model.schema.versions import NO_VERSION
 from zhero._system.lazy_dataclass import dataclass
 
 from ..dispatch.occurrences import drop_silently
-from ..dispatch.primary.held_jobs import store_held
+from ..dispatch.primary.dispositions import store_held
 from ..replication.log import ShardLog
 from ..shard.shard import Shard
 from ..shard.snapshot import export_jobs

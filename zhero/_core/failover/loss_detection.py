@@ -21,8 +21,8 @@ from dataclasses import replace
 from functools import partial
 
 from zhero._model.schema.events import ShardLost
+from zhero._model.schema.health import ShardLoss
 from zhero._model.schema.ids import NodeId
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.members import Incarnation, MemberState, ShardId, ShardSummary
 from zhero._model.schema.messages import QueryAssignments
 from zhero._system.lazy_dataclass import dataclass

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from zhero._model.schema.events import OwnerChanged
 from zhero._model.schema.members import Incarnation, ShardId
 from zhero._model.schema.messages import OwnerAnnouncement
-from zhero._model.schema.versions import GENERATION
+from zhero._model.schema.timestamps import GENERATION
 
 from ..membership.member_list import Member
 from ..membership.shutdown import SERVING_STAGES

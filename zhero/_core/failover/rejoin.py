@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from zhero._model.schema.ids import NodeId
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.records import Chunk
-from zhero._model.schema.versions import epoch_after_stop
+from zhero._model.schema.timestamps import epoch_after_stop
 
 from ..replication.log import ShardLog
 from ..replication.roles import Role

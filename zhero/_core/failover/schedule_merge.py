@@ -21,8 +21,8 @@ from dataclasses import replace
 from zhero._model.schema.ids import NO_JOB, JobId
 from zhero._model.schema.records import Chunk, ScheduleState
 from zhero._model.schema.schedules import scheduled_at_ms
+from zhero._model.schema.timestamps import Version
 from zhero._model.schema.values import JobState
-from zhero._model.schema.versions import Version
 
 from ..dispatch.occurrences import drop_silently, is_unstarted
 from ..replication.log import ShardLog

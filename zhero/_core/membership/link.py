@@ -86,7 +86,8 @@ class _Session:
         resend_factor: The current backoff, as a multiple of the ack timeout.
         received: The highest sequence number received in order from the peer.
         last_ack_sent: The value of `received` in the last frame to the peer.
-        relay: The member through which a copy of each frame goes until `relay_until_ms` (see `relays.py`), or None.
+        relay: The member through which a copy of each frame goes until `relay_until_ms` (see
+            `reachability.py`), or None.
     """
 
     acked: int = 0

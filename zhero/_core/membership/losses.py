@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
+from zhero._model.schema.health import ShardLoss
 from zhero._model.schema.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.members import ShardId
 
 

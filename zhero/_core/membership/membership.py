@@ -64,10 +64,8 @@ from .link import Link
 from .majority import Majority
 from .member_list import Member, MemberList
 from .override_sync import OverrideSync
-from .reachability import Reachability
-from .relays import Relays
+from .reachability import Reachability, Relays, Responsiveness
 from .release_gate import ReleaseGate
-from .responsiveness import Responsiveness
 from .swim import Swim
 
 CLIENT_MESSAGES = (ClientRequest, AbandonRequest, Hello)

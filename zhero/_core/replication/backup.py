@@ -45,7 +45,7 @@ from ..shard.lineage import intake_log_id
 from ..shard.shard import Shard
 from .log import LocalShards
 from .roles import BackupRole, checked_transition
-from .witnessed import WitnessedRecords
+from .unreplicated import WitnessedRecords
 
 # A primary has at most two shards. Any further replicas belong to older versions of those two shards.
 REPLICAS_MAX_COUNT = 8

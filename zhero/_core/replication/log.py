@@ -25,8 +25,8 @@ from zhero._model.schema.limits import SUMMARY_BACKUPS_MAX_COUNT
 from zhero._model.schema.members import NO_TERM, Incarnation, ShardId, ShardName, ShardSummary
 from zhero._model.schema.messages import AppendEntries
 from zhero._model.schema.records import Chunk
+from zhero._model.schema.timestamps import Version, next_generation
 from zhero._model.schema.values import RunReport
-from zhero._model.schema.versions import Version, next_generation
 from zhero._system.errors import Bug
 from zhero._system.lazy_dataclass import dataclass
 

@@ -20,8 +20,8 @@ from zhero._model.schema.records import (
 )
 from zhero._model.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 
-from .custom_ids import can_free_id, has_custom_id
 from .lineage import Lineage
+from .other_ids import can_free_id, has_custom_id
 from .queue import JobQueue
 from .result_store import TOMBSTONE_MIN_MS, ResultStore, Source
 from .schedules import ScheduleTable

@@ -43,12 +43,10 @@ from zhero._model.schema.values import Header, WorkKey
 from zhero._model.schema.waits import LimitUsage, Wait
 from zhero._system.errors import Bug
 
-from .fifo import FifoOrder
-from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
+from .fifo import Age, FifoOrder
+from .permits import Lane, LimiterStates, PermitPool, StartForecast, WorkClass, pool_key
 from .ready import ReadyQueues
 from .reservations import Reservations
-from .resumed import Age
-from .start_forecast import StartForecast
 from .store import JobStore
 
 

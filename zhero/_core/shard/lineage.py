@@ -17,7 +17,7 @@ many, it records that the list is incomplete. Once the unlisted jobs can finish,
 cannot judge.
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
-none either (see `failover/without_origin.py`).
+none either (see `failover/shard_merge.py`).
 """
 
 from collections import deque

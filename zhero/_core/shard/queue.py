@@ -33,18 +33,18 @@ from zhero._model.schema.limits import Limits
 from zhero._model.schema.members import Incarnation, ShardName
 from zhero._model.schema.queues import ANY_QUEUE
 from zhero._model.schema.records import PREFIX_BYTES, JobRecord
-from zhero._model.schema.scheduled_runs import scheduled_run_of
+from zhero._model.schema.schedules import scheduled_run_of
 from zhero._model.schema.stored_as_jobs import TAKE_TASK_PREFIX
 from zhero._model.schema.values import Header, JobState, WorkKey
 
 from .crashes import is_suspect
 from .due import DueQueue
+from .fifo import Age
 from .limiter import Arrival, Limiter
 from .lineage import INDEX_MASK, Lineage
 from .paused import IsPaused, PausedJobs
 from .permits import LimiterStates
 from .ready import FifoKey, ReadyQueues
-from .resumed import Age
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .store import JobStore
@@ -109,7 +109,7 @@ class JobQueue:
         self.parked: OrderedDict[JobId, None] = OrderedDict()  # may include stale ids
         self.in_line: dict[JobId, Incarnation] = {}  # with the node that has earlier jobs; a job may not exist yet
         self._set_aside: dict[JobId, bool] = {}  # the jobs of `in_line` that would otherwise be in the ready queues
-        self.stray_runs: dict[tuple[JobId, NodeId], JobRecord] = {}  # see `dispatch/primary/stray_runs.py`
+        self.stray_runs: dict[tuple[JobId, NodeId], JobRecord] = {}  # see `dispatch/primary/assignment_checks.py`
         self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = shard.name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here

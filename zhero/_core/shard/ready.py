@@ -19,7 +19,7 @@ from zhero._model.schema.members import Incarnation
 from zhero._model.schema.queues import ANY_QUEUE
 from zhero._model.schema.values import Header, WorkKey
 
-from .resumed import Age, AgeOf, FifoWithResumed
+from .fifo import Age, AgeOf, FifoWithResumed
 from .turns import Turns
 
 LOWER_PRIORITY_EVERY = 16

@@ -4,8 +4,8 @@ The store holds five kinds of data:
 
 - The *outcome* of a job is kept for the job's `result_ttl`. A caller can request the result during that time.
 - A *custom id* is a job id that the caller chose. It is kept for `id_ttl`. Enqueueing the same id during that time
-  creates no new job, unless the job has freed it (see `custom_ids.py`).
-- Some ids that zhero has chosen are kept in the same way, but only while there is room (see `custom_ids.py`).
+  creates no new job, unless the job has freed it (see `other_ids.py`).
+- Some ids that zhero has chosen are kept in the same way, but only while there is room (see `other_ids.py`).
 - A *tombstone* records only that a job has finished. It is created for jobs with a short `result_ttl`.
 - The ids of jobs that were merged into this shard from another shard. These ids prevent a second merge of the same
   jobs.
@@ -33,8 +33,8 @@ from zhero._model.schema.records import Chunk, StoredResult, UniqueWindow
 from zhero._model.schema.timestamps import earliest
 from zhero._model.schema.values import RESULT_EVICTED, SUCCEEDED, Failure, Outcome, Status
 
-from .aliases import AliasIndex, unpack_aliases
 from .imported_ids import ImportedIds
+from .other_ids import AliasIndex, unpack_aliases
 
 STALE_MAX_COUNT = 1000
 """The threshold for cleaning up the queues that track when job results expire.

@@ -19,8 +19,7 @@ from zhero._model.schema.entries import ScheduleAdvanced, ScheduleSet, ScheduleS
 from zhero._model.schema.ids import NO_JOB, JobId
 from zhero._model.schema.records import JobRecord, ScheduleState
 from zhero._model.schema.schedules import scheduled_at_ms
-from zhero._model.schema.timestamps import deadline_after
-from zhero._model.schema.versions import Version
+from zhero._model.schema.timestamps import Version, deadline_after
 from zhero._system.errors import Bug
 
 

@@ -24,8 +24,8 @@ from zhero._model.schema.records import (
     Chunk,
     JobRecord,
 )
+from zhero._model.schema.timestamps import Version
 from zhero._model.schema.values import Header, JobInfo, JobState
-from zhero._model.schema.versions import Version
 from zhero._model.schema.waits import Wait
 
 from .apply import HANDLERS

@@ -29,8 +29,8 @@ from zhero._model.schema.values import Header, JobState, Outcome, ProgressReport
 from zhero._system.errors import Bug
 
 from .crashes import is_suspect, runs_alone
-from .external_ids import ExternalIds
 from .mail_index import MailIndex
+from .other_ids import ExternalIds
 from .transitions import TRANSITIONS
 
 TIMESTAMP_MASK = (1 << 48) - 1

@@ -18,7 +18,7 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.records import Chunk, FinishedCall, JobRecord
 from zhero._model.schema.values import JobState
 
-from .aliases import AliasIndex
+from .other_ids import AliasIndex
 
 CALLS_MAX_COUNT = 10_000
 """The number of keys for which a shard remembers the latest call that has run.

@@ -1,4 +1,4 @@
-"""The jobs for whose next change a caller waits. `dispatch/watches.py` replies to those callers."""
+"""The jobs for whose next change a caller waits. `dispatch/waiters.py` replies to those callers."""
 
 from collections.abc import Iterable
 

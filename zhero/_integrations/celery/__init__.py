@@ -8,7 +8,6 @@
     nodes.py, processes.py      the node, and the setup of each process that runs tasks
     revocation.py               the record of revoked ids and stamps
     extensions.py               boot steps and strategies
-    embedded_workers.py         Celery's own worker in tests
     application.py, relay.py    the same application in child processes, and the signals that they leave to the node
     moving.py                   sending only some queues to zhero
 

@@ -42,7 +42,6 @@ from zhero._system.errors import (
 )
 
 from ..outbox.outbox import bypasses_outbox
-from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
 from .contract import (
     BaseTaskBackend,
@@ -62,7 +61,8 @@ from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
 from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
-from .outbox_database import APP, DjangoOutbox, outbox_of
+from .execution import Announcement
+from .outbox import APP, DjangoOutbox, outbox_of
 from .process import Process, find_celery_app, is_client, process_of
 from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
 

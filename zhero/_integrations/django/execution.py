@@ -1,11 +1,12 @@
 """Run one attempt of a Django task, with the signals that Django expects."""
 
 import asyncio
+import threading
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Self
 
 from zhero._api.tasks.functions import is_coroutine_function
 from zhero._api.tasks.middleware import record_result
@@ -15,12 +16,12 @@ from zhero._model.views.redaction import Redactor
 from zhero._runtime.channel import parent_node
 from zhero._runtime.executor.context import INTERRUPT_WITH, RUNNING, Context, current, end_timeout
 from zhero._runtime.executor.failures import application_frames
-from zhero._runtime.executor.groups import find_signal
+from zhero._runtime.executor.results import find_signal
 from zhero._runtime.executor.step_scope import outside_scope, with_step_scope
 from zhero._runtime.executor.stopping import CANCEL_RETRY_S
+from zhero._runtime.settings.process_kind import is_test
 from zhero._system.errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 
-from .announcement import wait_until_announced
 from .calls import Arguments, Call
 from .contract import (
     Status,
@@ -28,10 +29,11 @@ from .contract import (
     TaskError,
     async_to_sync,
     normalize_json,
+    task_enqueued,
     task_finished,
     task_started,
 )
-from .results import class_path, errors_of, new_result, note_class, to_record, update
+from .results import class_path, errors_of, from_timestamp, new_result, note_class, to_record, update
 
 STOP_POLL_S = 0.05
 """The interval at which an async task is checked for a timeout, a cancellation or a node shutdown."""
@@ -156,3 +158,56 @@ def _earlier_errors(job: Context, node: Any) -> list[Any]:
         with suppress(ZheroError):  # A failed lookup of earlier errors must not fail this attempt.
             return errors_of(node._queued_job_sync(job.job_id))  # pyright: ignore[reportPrivateUsage]
     return []
+
+
+# --- announcement -----------------------------------------------------------------------------------------------------
+# Ordering of Django's signals: send `task_enqueued` before `task_started`, even if the job starts at once.
+#
+# The order matters only when a job runs in the process that enqueued it.
+
+# Without a limit, a signal receiver that waits for the job's result would cause a deadlock.
+SIGNAL_TIMEOUT_S = 5.0
+"""How long a new job waits for Django's `task_enqueued` signal to be handled before the job starts anyway."""
+
+_pending: dict[str, Announcement] = {}
+
+
+class Announcement:
+    """An object that sends Django's `task_enqueued` signal for one job.
+
+    Use the object as a context manager around the enqueue call.
+    """
+
+    def __init__(self, sender: type, result: Any, enqueued_at_s: float) -> None:
+        self._sender = sender
+        self._result = result
+        self._job_id: str = result.id
+        self._enqueued_at_s = enqueued_at_s
+        self._unsent = threading.Lock()
+        self.done = threading.Event()
+
+    def __enter__(self) -> Self:
+        _pending[self._job_id] = self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        del _pending[self._job_id]
+        self.done.set()
+
+    def send(self) -> None:
+        """Send Django's `task_enqueued` signal for the job, unless it has already been sent."""
+        if self._unsent.acquire(blocking=False):
+            try:
+                update(self._result, enqueued_at=from_timestamp(self._enqueued_at_s))
+                task_enqueued.send(self._sender, task_result=self._result)
+            finally:
+                self.done.set()
+
+
+def wait_until_announced(job_id: str) -> None:
+    """If this process has just enqueued the job, block until Django's `task_enqueued` signal for it has been sent."""
+    announcement = _pending.get(job_id)
+    if announcement is not None:
+        if is_test():  # with `zhero_inline` the enqueue returns only after the job has finished
+            announcement.send()
+        announcement.done.wait(SIGNAL_TIMEOUT_S)

@@ -6,13 +6,15 @@ Django creates a backend for each thread and alias. All backends with the same n
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib import import_module
+from types import ModuleType
 from typing import Any, cast
 
 from zhero._api.hosting.default import producer_of
 from zhero._api.hub import Hub
 from zhero._api.node.node import Node, declare_server
+from zhero._api.tasks.loader import load, resolve_lazy_names
 from zhero._api.tasks.running_nodes import application_nodes, on_node_created, test_nodes
 from zhero._api.tasks.task import Task
 from zhero._api.tasks.template import definition_of
@@ -21,12 +23,11 @@ from zhero._runtime.executor.context import is_dry_run
 from zhero._runtime.executor.forks import is_child_of_job
 from zhero._runtime.settings.process_kind import django_command, fixture_hint, is_reloader, is_test, is_test_runner
 from zhero._system.diagnostics.logger import LOG
-from zhero._system.errors import TaskInvalid
+from zhero._system.errors import TaskDuplicate, TaskInvalid
 
-from .contract import autodiscover_modules, settings
+from .contract import apps, autodiscover_modules, settings
 from .definition import BackendTask
 from .duplicates import redirect
-from .native import find_native_tasks
 
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 """The management commands whose process runs a node, and therefore runs tasks."""
@@ -265,3 +266,38 @@ def process_of(options: Mapping[str, Any]) -> Process:
     key = repr(sorted(options.items()))
     # setdefault: two threads may create their backends at the same time.
     return _processes.get(key) or _processes.setdefault(key, Process(options))
+
+
+# --- native -----------------------------------------------------------------------------------------------------------
+# Find the native tasks (`@zhero.task`) in the `tasks.py` of each installed application.
+
+
+def find_native_tasks() -> dict[str, Task]:
+    """Return the native tasks of the imported task modules, by name. Raise `TaskInvalid` or `TaskDuplicate`."""
+    found: dict[str, Task] = {}
+    for module in _task_modules():
+        for task in load(_without_other_objects(module)):
+            first = found.setdefault(task.name, task)
+            if definition_of(first).declaration is not definition_of(task).declaration:
+                functions = " and ".join(definition_of(item).code.function for item in (first, task))
+                raise TaskDuplicate(
+                    f"{functions} are both named {task.name!r}: give one another name with @zhero.task(name=...)"
+                )
+    return found
+
+
+def _task_modules() -> Iterator[ModuleType]:
+    """Yield the `tasks` module of each application and, if that is a package, the submodules that it has imported."""
+    prefixes = tuple(f"{app.name}.tasks." for app in apps.get_app_configs())
+    modules = sys.modules.copy()
+    return (modules[name] for name in sorted(modules) if f"{name}.".startswith(prefixes) and modules[name])
+
+
+def _without_other_objects(module: ModuleType) -> ModuleType:
+    """Return a copy of the module with only its tasks, because the loader's checks would evaluate lazy objects."""
+    copy = ModuleType(module.__name__)
+    resolve_lazy_names(module)
+    for name, value in vars(module).items():
+        if issubclass(value if issubclass(type(value), type) else type(value), Task):
+            setattr(copy, name, value)
+    return copy

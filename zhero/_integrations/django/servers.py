@@ -7,7 +7,7 @@ from typing import Any
 
 from zhero._api.hosting.worker_boot import defer_to_workers
 from zhero._runtime.settings.process_kind import is_test
-from zhero._system.concurrency.hypercorn_exit import drain_when_hypercorn_terminates
+from zhero._system.concurrency.server_exit import drain_when_hypercorn_terminates
 from zhero._system.diagnostics.logger import LOG
 
 from .backend import configured_processes

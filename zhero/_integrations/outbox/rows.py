@@ -16,8 +16,15 @@ from zhero._model.schema.ids import display_id
 from zhero._model.schema.requests import Enqueue
 from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
 from zhero._runtime.storage.inbox.record import pack_record, unpack_record
-from zhero._runtime.storage.inbox.relay import BATCH_COUNT, RETRY_INTERVAL_S, Failure, Relay, is_batch_full
-from zhero._runtime.storage.inbox.replacements import StoredCall, find_replaced
+from zhero._runtime.storage.inbox.relay import (
+    BATCH_COUNT,
+    RETRY_INTERVAL_S,
+    Failure,
+    Relay,
+    StoredCall,
+    find_replaced,
+    is_batch_full,
+)
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import NotReached
 

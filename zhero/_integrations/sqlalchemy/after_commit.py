@@ -29,8 +29,7 @@ from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import TaskInvalid
 from zhero.testing import TestNode
 
-from .autocommit import is_autocommit
-from .awaiting import await_, can_await
+from .connections import await_, can_await, is_autocommit
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session  # Importing these requires greenlet.

@@ -15,8 +15,7 @@ from zhero._api.tasks.uncommitted import note_pending_job
 from zhero._system.errors import ConfigError
 
 from .after_commit import connections_of, innermost
-from .autocommit import has_autocommit_option, is_autocommit
-from .awaiting import can_await
+from .connections import can_await, has_autocommit_option, is_autocommit
 
 Statement = Callable[[Connection], None]
 

@@ -24,8 +24,8 @@ from sqlalchemy import Connection, Engine, Pool, event
 
 from zhero._api.tasks.running_nodes import running_nodes
 from zhero._runtime.channel import channel_of
-from zhero._system.concurrency.background import BackgroundTasks, call_on_loop
 from zhero._system.concurrency.blocking import running_loop
+from zhero._system.concurrency.loops import BackgroundTasks, call_on_loop
 
 from ..outbox import statement_thread
 from .connections import IS_OUTBOX, Work, in_application_pool, in_copied_pool, on_new_connection

@@ -1,7 +1,7 @@
 """The one rule that decides whether two argument values are equal, for `unique`, limits, overrides and filters.
 
 Two values are equal if `canonical` gives them the same encoding. It first converts a value by its *shape*, which is
-what the engine needs to know of an annotation (`shapes.py`):
+what the engine needs to know of an annotation, which is its *shape*:
 
 | shape                 | meaning                                                                                |
 |-----------------------|----------------------------------------------------------------------------------------|
@@ -13,15 +13,20 @@ what the engine needs to know of an annotation (`shapes.py`):
 A value that cannot be converted stays as it is. The job always receives the value that it was given.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from types import NoneType
 from typing import Any
 from uuid import UUID
 
+from ..schema.limits import SHAPE_MAX_BYTES
+from .annotations import AnnotationScope, expand_union, field_hints
+from .function_adapter import FunctionAdapter
 from .texts import canonical_text
-from .values import encode
+from .type_forms import is_literal
+from .values import encode, supported_type
 
 Shape = Any
 
@@ -153,3 +158,51 @@ def _shape_like(value: Any) -> Shape:
         shapes = [*map(_shape_like, value)]
         return [name, *(shapes if name in ("list", "tuple") else shapes[:1])]
     return name if name in CONVERTERS else None
+
+
+# --- shapes -----------------------------------------------------------------------------------------------------------
+# The *shape* of a task's arguments: what the comparison needs to know of their annotations. Members exchange it.
+
+_ABSTRACT: dict[type, str] = {Sequence: "list", Set: "set", Mapping: "dict"}
+_DEPTHS = (3, 1, 0)
+"""How many levels of fields and items a shape describes. The first depth whose shape is small enough is used."""
+
+
+def encode_shape(adapter: FunctionAdapter, takes_dict: bool) -> bytes:
+    """Return the encoded shape of the arguments of a function, which is empty if none of them is converted."""
+    for depth in _DEPTHS:
+        if takes_dict:
+            shape = _shape_of(*adapter.dict_hint(), depth + 1)
+        else:
+            shape = _known({name: _shape_of(*hint, depth) for name, hint in adapter.hints().items()})
+        if shape and len(encoded := encode(shape, "shape")) <= SHAPE_MAX_BYTES:
+            return encoded
+    return b""
+
+
+def _shape_of(hint: Any, scope: AnnotationScope, depth: int) -> Shape:
+    found = expand_union(hint, scope)
+    alternatives: list[tuple[Any, Any]] = [item for item in found if item[0] is not NoneType and item[0] is not None]
+    if alternatives and all(is_literal(kind) for kind, _ in alternatives):
+        kinds: set[Any] = {type(choice) for _, choices in alternatives for choice in choices if choice is not None}
+        alternatives = [(kind, ()) for kind in kinds]
+    if len(alternatives) != 1 or not isinstance(alternatives[0][0], type):
+        return None  # In a union such as `int | str`, 7 and "7" are two values.
+    ((kind, parts),) = alternatives
+    name = _ABSTRACT.get(kind) or getattr(supported_type(kind), "__name__", "")
+    if name in CONVERTERS:
+        return name
+    if not depth:
+        return None
+    if hints := field_hints(kind, parts):
+        inner = scope.for_module(kind.__module__)
+        fields = {key: _shape_of(hint, inner, depth - 1) for key, hint in hints.items()}
+        return [name, *fields.values()] if name == "tuple" else _known(fields)
+    if name not in CONTAINERS:
+        return None
+    items = parts[1:] if name == "dict" else [part for part in parts if part is not ...]
+    return [name, *[_shape_of(item, scope, depth - 1) for item in items]]
+
+
+def _known(fields: dict[str, Shape]) -> Shape:
+    return {key: shape for key, shape in fields.items() if shape} or None

@@ -18,9 +18,8 @@ from zhero._system.os.signals import raise_if_from_handler
 from .adapter import CLASS_TAG, IS_SAVED, AnnotationMismatch, accepts, type_name
 from .changes import MUST_NOT_CHANGE, refuse_change
 from .encodings import type_of
-from .lenient_schemas import lenient_validator
+from .lenient_schemas import SchemaIndex, lenient_validator
 from .models import ambiguous_type_message, is_record
-from .pydantic_schemas import SchemaIndex
 from .traversal import contains_key, contains_time, replace_dicts, tag_classes
 from .type_forms import signature_of
 from .values import supported_type

@@ -21,15 +21,20 @@ a closure do not identify a call, `enqueue` and `send` are not saved, and step k
 """
 
 from binascii import crc32
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import cache
 from hashlib import blake2b
+from itertools import accumulate
 from typing import NamedTuple
 
 from msgpack import Unpacker, packb, unpackb
 
-from ..schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, STEP_RECORD_PREFIXES
+from ..schema.continuations import continuation_of
+from ..schema.limits import OUTPUT_MAX_BYTES, OUTPUT_MAX_COUNT
+from ..schema.records import JobRecord
+from ..schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, STEP_RECORD_PREFIXES, JobInfo
+from .output import STORED_HEADER_BYTES, Output, pack_stored, split_parts, unpack_stored
 
 CHILD_SUFFIX = ".invoke"
 """The suffix of a task's name in a call of a child, by which that call differs from a call of a step."""
@@ -304,3 +309,121 @@ def read_entries(checkpoint: bytes) -> Iterator[RecordEntry]:
                 end_ms = end_ms + entry.until_ms - 1 if entry.until_ms < _RELATIVE_MAX_MS else entry.until_ms
                 entry = entry._replace(until_ms=end_ms)
             yield entry
+
+
+# --- rewind -----------------------------------------------------------------------------------------------------------
+# Removes the later calls from a step record, so that a retry of the job makes them again.
+
+
+def calls_in(record: bytes) -> list[CallId]:
+    """Return the calls of a record, in the order in which its views number them."""
+    return [*dict.fromkeys(filter(None, map(_call_of, read_entries(record))))]
+
+
+def without_calls(record: bytes, calls: list[CallId]) -> bytes:
+    """Return a record that has no entry about these calls.
+
+    Cutting the record off would not do, because a parallel branch may have finished an earlier call after them.
+    """
+    dropped, digests = set(calls), {digest_of_call(call) for call in calls}
+
+    def is_kept(entry: RecordEntry) -> bool:
+        call = _call_of(entry)
+        # An entry about timeouts names its call by a digest.
+        return entry.call.digest not in digests if call is None else call not in dropped
+
+    entries = [*read_entries(record)]
+    kept_counts = [0, *accumulate(map(is_kept, entries))]
+    packer = EntryPacker()
+    packed = [packer.pack(_renumbered(entry, kept_counts)) for entry in [*filter(is_kept, entries), REWIND]]
+    prefix = record[: len(STEP_RECORD_PREFIX)]  # The remaining calls keep the identities of their version.
+    data, offset = pack_append(prefix, packed)
+    return prefix[:offset] + data
+
+
+def _call_of(entry: RecordEntry) -> CallId | None:
+    if (failure := read_failure(entry)) is not None:
+        return failure[0]
+    return entry.call if entry.is_call else None
+
+
+def _renumbered(entry: RecordEntry, kept_counts: list[int]) -> RecordEntry:
+    """Correct the count of earlier entries. `kept_counts[n]` is how many of the first n entries are kept."""
+    if entry.seen_after is None:
+        return entry
+    return entry._replace(seen_after=kept_counts[min(entry.seen_after, len(kept_counts) - 1)])
+
+
+# --- recorded output --------------------------------------------------------------------------------------------------
+# The output that a step record contains.
+#
+# The entry of a step's result has the step's parts, which follow those of earlier entries. That leaves out the parts
+# that the task has emitted between its steps, and the order in which parallel steps have emitted theirs. A suspended
+# run therefore adds a *layout*, an entry that rebuilds its whole output from the output of the entries before it:
+#
+#     [[position, count] or the bytes of further parts, ...]
+#
+# Only readers use a layout. A run gets its output by running the task and replaying the steps.
+
+_LAYOUT = CallId(CallKind.SLEEP, "(output)", b"", b"*", 0)
+
+
+def recorded_output(checkpoint: bytes, generation: int) -> Output:
+    """Return the output in a checkpoint. There is none unless it is an intact step record."""
+    parts: list[bytes] = []
+    of_steps: list[bytes] = []
+    try:
+        for entry in read_entries(checkpoint):
+            if entry.call == _LAYOUT:
+                parts = _apply_layout(unpackb(entry.data), parts)
+            elif entry.call == REWIND.call:  # The earlier layouts describe calls that have been removed.
+                parts = [*of_steps]
+            elif entry.parts:
+                of_steps += (further := split_parts(entry.parts))
+                parts += further
+    except ValueError, TypeError:
+        return Output(generation)
+    return Output(generation, parts)
+
+
+def pack_recorded(record: JobRecord) -> bytes:
+    """Return the output in a job's checkpoint as an outcome stores it, or no bytes. Implements `Codec.pack_output`."""
+    output = recorded_output(record.checkpoint, continuation_of(record.header.carried).generation)
+    return pack_stored(output, OUTPUT_MAX_BYTES + STORED_HEADER_BYTES) if output.parts else b""
+
+
+def stored_output(info: JobInfo) -> Output:
+    """Return the output of a job that is not running, from a lookup with its steps and its output."""
+    if info.output:
+        return unpack_stored(info.output)
+    return recorded_output(info.checkpoint, continuation_of(info.carried).generation)
+
+
+def _apply_layout(layout: list[bytes | list[int]], earlier: list[bytes]) -> list[bytes]:
+    parts: list[bytes] = []
+    for item in layout:
+        parts += split_parts(item) if isinstance(item, bytes) else earlier[item[0] : item[0] + item[1]]
+        del parts[OUTPUT_MAX_COUNT:]
+    return parts
+
+
+def layout_entry(recorded: Sequence[bytes], parts: Sequence[bytes]) -> RecordEntry:
+    """Return an entry that changes the output of a record from `recorded` to `parts`."""
+    positions = {part: position for position, part in reversed([*enumerate(recorded)])}
+    layout: list[bytearray | list[int]] = []
+    following = 0  # the position in `recorded` after the last part that was taken from there
+    for part in parts:
+        is_following = following < len(recorded) and recorded[following] == part
+        position, last = following if is_following else positions.get(part), layout[-1] if layout else None
+        if position is None:
+            if isinstance(last, bytearray):
+                last += part
+            else:
+                layout.append(bytearray(part))
+            continue
+        if is_following and isinstance(last, list):
+            last[1] += 1
+        else:
+            layout.append([position, 1])
+        following = position + 1
+    return RecordEntry(_LAYOUT, EntryOutcome.WAITING, data=packb(layout))

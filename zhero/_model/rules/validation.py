@@ -41,6 +41,7 @@ from ..schema.entries import (
 from ..schema.events import PeerMisbehaved
 from ..schema.exports import RestorePart
 from ..schema.gossip import Heartbeat, VoterInfo
+from ..schema.health import ShardLoss
 from ..schema.limits import (
     ADDED_HEADERS_MAX_BYTES,
     BACKUPS_MAX,
@@ -69,7 +70,6 @@ from ..schema.limits import (
     UNIQUE_KEY_MAX_BYTES,
     VERSION_MAX,
 )
-from ..schema.losses import ShardLoss
 from ..schema.mail import Letter, LetterKind
 from ..schema.members import Incarnation, MemberInfo, MemberUpdate
 from ..schema.overrides import LimitOverride

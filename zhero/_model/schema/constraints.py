@@ -8,7 +8,7 @@ from zhero._system.lazy_dataclass import dataclass
 
 from .ids import NO_JOB, JobId
 from .payloads import NO_PARAMS
-from .versions import Version
+from .timestamps import Version
 
 ALL_TASKS = "all tasks ()"
 """The name of the concurrency limit that applies to all tasks together. The node setting `max_running` creates it."""

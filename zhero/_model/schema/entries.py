@@ -21,8 +21,8 @@ from .ids import JobId
 from .mail import NO_MAIL, Letter, Mailbox
 from .members import Incarnation, ShardId
 from .records import Chunk
+from .timestamps import NO_VERSION, Version
 from .values import Header, Outcome, ProgressReport
-from .versions import NO_VERSION, Version
 
 
 @dataclass(slots=True)

@@ -13,8 +13,8 @@ from enum import Enum
 
 from zhero._system.lazy_dataclass import dataclass
 
+from .health import ShardLoss
 from .ids import JobId
-from .losses import ShardLoss
 from .members import Incarnation, MemberInfo
 from .overrides import LimitOverride
 from .records import Interruption

@@ -10,8 +10,8 @@ from dataclasses import field
 
 from zhero._system.lazy_dataclass import dataclass
 
+from .health import ShardLoss
 from .ids import JobId, NodeId
-from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .overrides import GetOverrides, OverrideUpdates
 from .queues import PoolSlots

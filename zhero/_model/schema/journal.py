@@ -20,8 +20,8 @@ from operator import attrgetter, itemgetter
 from zhero._system.lazy_dataclass import dataclass
 
 from .entries import Entry, Put
+from .health import ShardLoss
 from .ids import JobId, NodeId
-from .losses import ShardLoss
 from .members import Incarnation, ShardId
 from .overrides import LimitOverride
 from .records import PREFIX_BYTES, Chunk

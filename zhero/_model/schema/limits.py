@@ -36,7 +36,7 @@ class Limits:
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
         results_max_count: How many results each shard stores. The oldest result is evicted first.
         failed_runs_max_count: How many failed runs of one schedule a shard keeps. The oldest is deleted first.
-        ids_max_count: How many ids of zhero's own each shard remembers (see `shard/custom_ids.py`). The oldest id is
+        ids_max_count: How many ids of zhero's own each shard remembers (see `shard/other_ids.py`). The oldest id is
             evicted first.
         id_ttl_ms: How long a custom id is remembered after its job has finished.
         waiters_max_count: How many callers may wait for results. Further callers are refused.

@@ -24,8 +24,8 @@ from .members import Incarnation
 from .payloads import ENCODED_NONE, CarriedHeaders
 from .schedules import CRON_FREQUENCY_MS
 from .stored_output import without_output
+from .timestamps import NO_VERSION, Version
 from .values import JOB_LOST, SUSPENSION_KINDS, Failure, Header, JobState, Outcome, ProgressReport, Status
-from .versions import NO_VERSION, Version
 
 PREFIX_BYTES = 16
 """The size of the metadata that precedes the arguments when a queued job is stored as `bytes`.
@@ -56,7 +56,7 @@ class JobRecord:
         progress_version: The log position of the job's latest checkpoint, retry or wake with the current arguments.
         is_transferring: Whether the job is being moved to the delayed shard, which may already have it.
         superseded_by: The newer unique job that has taken this job's place. This job never starts again.
-        aliases: The ids that also refer to this job (see `shard/aliases.py`).
+        aliases: The ids that also refer to this job (see `shard/other_ids.py`).
         never_expires: Whether the job's deadline no longer applies. Either the job has started in time and must
             continue, or an operator has retried it.
         awaited_log: For a job that is held because its copy may be outdated, the log of that copy. Otherwise 0.
@@ -325,7 +325,7 @@ class UniqueWindow:
     Attributes:
         key: The job's deduplication key.
         until_ms: The end of the period. It has already passed if the window exists only for its aliases.
-        aliases: The ids that also refer to the finished job (see `shard/aliases.py`).
+        aliases: The ids that also refer to the finished job (see `shard/other_ids.py`).
     """
 
     key: bytes
@@ -421,7 +421,7 @@ class Chunk:
         complete_logs: The logs whose transfers are all recorded.
         finished_transfers: The transferred jobs that a merged copy has finished. Set only in an `Imported` log entry.
         forgotten_logs: The summary of the logs that `known_logs` no longer lists (see `shard/forgotten.py`).
-        custom_ids: The ids in `keyed_ids` that are never forgotten early (see `shard/custom_ids.py`).
+        custom_ids: The ids in `keyed_ids` that are never forgotten early (see `shard/other_ids.py`).
     """
 
     headers: list[Header] = field(default_factory=list[Header])

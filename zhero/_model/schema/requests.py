@@ -27,11 +27,10 @@ from .exports import (
     RestoreState,
     StageRestore,
 )
-from .health import Death, NodeHealth, UnfinishedRun
+from .health import Death, NodeHealth, ShardLoss, UnfinishedRun
 from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .limits import LINK_FRAME_BYTES
-from .losses import ShardLoss
 from .mail import Letter
 from .members import Incarnation, MemberInfo, MemberState
 from .overrides import ListOverrides, OverrideList, SetLimit, estimate_override_bytes
@@ -39,8 +38,8 @@ from .payloads import NO_PARAMS, CarriedHeaders
 from .queues import QueueStatus
 from .selectors import Selector
 from .tags import Tags
+from .timestamps import NO_VERSION, Version
 from .values import JobInfo, Outcome, Pause
-from .versions import NO_VERSION, Version
 from .waits import LimitUsage
 from .workflows import StepSpec
 

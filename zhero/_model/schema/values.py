@@ -23,7 +23,7 @@ from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size
 from .queues import DEFAULT_QUEUE
 from .tags import are_labels
-from .versions import NO_VERSION, Version
+from .timestamps import NO_VERSION, Version
 from .waits import MemoryWait, Wait
 from .workflows import StepSpec
 

@@ -25,8 +25,7 @@ from ..codec.step_record import (
 )
 from ..codec.values import decode, encode
 from ..schema.limits import ERROR_MESSAGE_MAX_LENGTH
-from .redaction import HIDDEN, safe_repr
-from .step_secrets import redactor_of_steps
+from .redaction import HIDDEN, redactor_of_steps, safe_repr
 
 StepKind = Literal["step", "sleep", "message", "child"]
 StepOutcome = Literal[

@@ -4,11 +4,13 @@ A text has the form `fixed phrase key=value ...`, optionally followed by a colon
 a field of the event, one of the `_DERIVED` values, or a field without its suffix `_ms` as a readable duration.
 """
 
+import logging
 from collections.abc import Callable
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any, NamedTuple
 
 from zhero._system.diagnostics.durations import format_duration
+from zhero._system.diagnostics.logger import indented, printable
 from zhero._system.errors import ParamsInvalid
 
 from ..codec.values import decode
@@ -17,6 +19,7 @@ from ..rules.releases import why_refused
 from ..rules.search import is_suspension
 from ..schema import events as engine
 from ..schema.constraints import LimitSpec
+from ..schema.events import EngineEvent, JobFinished
 from ..schema.ids import display_id
 from ..schema.overrides import NO_KEY
 from ..schema.queues import QUEUE_PAUSE_PREFIX
@@ -25,7 +28,7 @@ from ..schema.values import Outcome, Status
 from .internal_tasks import task_label
 from .limits import format_rate
 from .models import to_loss_view
-from .pauses import format_where
+from .queues import format_where
 from .reasons import ENDLESS_MS
 from .redaction import safe_repr
 
@@ -338,3 +341,36 @@ class Description:
         if hasattr(self.event, name):
             return getattr(self.event, name)
         return format_duration(getattr(self.event, f"{name}_ms"))
+
+
+# --- log --------------------------------------------------------------------------------------------------------------
+# Formatting of the engine's events as log lines, for both the node and the simulator.
+#
+# A line begins with `·` for a routine event, and with `!` for an event that needs an operator's attention.
+
+UNTRUSTED_MAX_LENGTH = 200
+"""The maximum number of characters of untrusted text in a log line."""
+
+
+def sanitize_untrusted(text: str) -> str:
+    """Escape and truncate text from an untrusted source, so that it is safe to log."""
+    escaped = printable(text[:UNTRUSTED_MAX_LENGTH])
+    is_whole = max(len(text), len(escaped)) <= UNTRUSTED_MAX_LENGTH
+    return escaped if is_whole else escaped[:UNTRUSTED_MAX_LENGTH] + "..."
+
+
+def format_event(event: EngineEvent) -> tuple[int, str] | None:
+    """Return the `logging` level and the log text for an event, or None if the event is not logged.
+
+    The text is one line in which control characters are escaped. For a failed job, an indented traceback may follow.
+    """
+    description = Description(event)
+    level = description.entry.level
+    is_routine = level < logging.WARNING
+    if is_routine and not getattr(event, "announce", True):  # Such a task logs only failures and retries.
+        return None
+    text = ("· " if is_routine else "! ") + printable(TEXTS[description.entry].format_map(description))
+    if not is_routine and isinstance(event, JobFinished) and event.failure is not None and event.failure.traceback:
+        # Indent the traceback, so that none of its lines can be mistaken for a separate log line.
+        text += "\n" + indented(event.failure.traceback.rstrip())
+    return level, text

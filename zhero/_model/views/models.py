@@ -20,8 +20,8 @@ from ..codec.values import decode_dict
 from ..cron.expressions import in_zone, split_zone
 from ..rules.search import is_suspension
 from ..schema.cleanups import cancelled_job_of
+from ..schema.health import ShardLoss
 from ..schema.ids import NO_JOB, display_id, format_job_id
-from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberState
 from ..schema.queues import DEFAULT_QUEUE
 from ..schema.records import failure_of
@@ -41,16 +41,21 @@ from ..schema.values import (
 )
 from ..schema.waits import MemoryWait
 from ..schema.workflows import StepSpec, is_never
-from .deaths import DeathView, to_death_view
 from .durable_steps import DurableStepView, step_views
+from .health import (
+    DeathView,
+    OverdueThreadView,
+    StalledScheduleView,
+    overdue_thread_views,
+    stalled_schedule_views,
+    to_death_view,
+)
 from .limits import LimitOverrideView, LimitValues, LimitView, to_limit_view
 from .outboxes import OutboxView
-from .pauses import PauseView, to_pause_view
-from .queues import QueueView, queue_views
+from .queues import PauseView, QueueView, queue_views, to_pause_view
 from .reasons import OBSTACLE_PREFIX, WaitReason, due_at_ms, kind_of_wait, reason_of
 from .redaction import HIDDEN, Redactor, redact_params, safe_repr
 from .stages import JobStage, stage_of_view
-from .stuck_work import OverdueThreadView, StalledScheduleView, overdue_thread_views, stalled_schedule_views
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 

@@ -10,10 +10,10 @@ from typing import Any, Literal
 from zhero._system.lazy_dataclass import dataclass
 
 from ..schema.limits import FULL_PERCENT, MANY_FAILED_PERCENT
+from .health import OverdueThreadView, StalledScheduleView
 from .local_times import format_time
 from .models import ClusterView, LossView, MemberView
 from .outboxes import STUCK_AFTER_MS, OutboxView
-from .stuck_work import OverdueThreadView, StalledScheduleView
 
 Severity = Literal["error", "warning"]
 

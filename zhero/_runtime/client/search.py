@@ -12,7 +12,7 @@ from zhero._model.rules.releases import UNSUPPORTED_RELEASE, is_supported
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.messages import Frame, Rejected
 from zhero._model.schema.requests import NOTIFICATION_REF, ClientResponse, Welcome
-from zhero._model.views.log import sanitize_untrusted
+from zhero._model.views.event_table import sanitize_untrusted
 from zhero._system.errors import NotReached
 from zhero._system.lazy_dataclass import dataclass
 

@@ -18,8 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from zhero._model.schema.members import ProbeResult
 from zhero._system.lazy_dataclass import dataclass
-from zhero._system.os.interfaces import interface_addresses
-from zhero._system.os.sockets import has_listener, new_probe_socket
+from zhero._system.os.sockets import has_listener, interface_addresses, new_probe_socket
 
 from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint, split_endpoint
 

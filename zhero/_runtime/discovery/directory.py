@@ -27,8 +27,7 @@ from zhero._model.schema.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY
 from zhero._system.errors import RuntimeDirInvalid
 from zhero._system.lazy_dataclass import dataclass
 from zhero._system.os.directories import standard_directories, user_label
-from zhero._system.os.files import remove
-from zhero._system.os.permissions import OTHERS_ACCESS, has_other_owner, is_open_to
+from zhero._system.os.files import OTHERS_ACCESS, has_other_owner, is_open_to, remove
 
 from .files import make_private_directory, privacy_command, warn_about_other_spelling, write_atomically
 

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from zhero._model.schema.ids import NodeId
 from zhero._system.errors import RuntimeDirInvalid
+from zhero._system.os.files import user_id
 from zhero._system.os.locks import open_directory_lock, open_lock_file
-from zhero._system.os.permissions import user_id
 
 from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
 from .secrets import PREFIX, SECRETS_MAX_COUNT, Secret, decode_key, keys_of, own_secret, refresh_key_file

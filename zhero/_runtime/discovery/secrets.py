@@ -39,14 +39,15 @@ from zmq.utils import z85
 from zhero._model.schema.ids import NodeId
 from zhero._system.errors import ConfigError, RuntimeDirInvalid
 from zhero._system.lazy_dataclass import dataclass
-from zhero._system.os.files import open_untrusted, remove
-from zhero._system.os.permissions import (
+from zhero._system.os.files import (
     ALL_USERS_READ,
     OTHERS_ACCESS,
     OTHERS_WRITE,
     has_other_owner,
     is_on_read_only_mount,
     is_open_to,
+    open_untrusted,
+    remove,
 )
 
 from .files import decode_text, write_new

@@ -15,10 +15,9 @@ from hashlib import blake2b
 from pathlib import Path
 
 from zhero._model.schema.ids import NodeId
-from zhero._system.os.files import open_untrusted, private_opener
+from zhero._system.os.files import OTHERS_ACCESS, OTHERS_WRITE, is_open_to, open_untrusted, private_opener, user_id
 from zhero._system.os.identity import namespace
 from zhero._system.os.locks import open_lock_file, try_lock
-from zhero._system.os.permissions import OTHERS_ACCESS, OTHERS_WRITE, is_open_to, user_id
 
 from .directory import Directory, NodeEntry, entry_files
 

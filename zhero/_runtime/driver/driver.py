@@ -45,8 +45,8 @@ from zhero._model.schema.requests import (
 from zhero._model.schema.timestamps import earliest
 from zhero._model.schema.values import Header, Run, TaskSpec
 from zhero._model.schema.waits import Blocker
-from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.blocking import in_thread
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.errors import ParamsInvalid
 from zhero._system.os.identity import machine_id
 

@@ -1,7 +1,7 @@
 """The runtime's part of a node's status: stuck threads, a lack of file descriptors, and the journal."""
 
 from zhero._model.schema.health import NodeHealth
-from zhero._model.schema.scheduled_runs import scheduled_run_of
+from zhero._model.schema.schedules import scheduled_run_of
 
 from ..executor.executor import Executor
 from ..network.descriptors import descriptor_limit

@@ -8,18 +8,26 @@ the application starts by itself counts as part of a script, unless it runs in a
 import os
 import signal
 
-from zhero._system.concurrency.hypercorn_exit import drain_when_hypercorn_terminates, is_hypercorn_worker
 from zhero._system.concurrency.reloader_exit import is_reloader_child
-from zhero._system.concurrency.uvicorn_exit import drain_when_uvicorn_stops
+from zhero._system.concurrency.server_exit import (
+    drain_when_hypercorn_terminates,
+    drain_when_uvicorn_stops,
+    is_hypercorn_worker,
+)
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import DataDirInvalid
 from zhero._system.os.signals import TERMINATION, treat_ctrl_break_as_ctrl_c
 
-from ..discovery.mounts import is_in_container_layer
-from ..discovery.platforms import isolating_platform
-from ..settings.process_kind import is_development_server, is_flask_server, is_server_worker, is_test, is_web_server
+from ..discovery.surroundings import is_in_container_layer, isolating_platform
+from ..settings.process_kind import (
+    is_development_server,
+    is_flask_server,
+    is_server_worker,
+    is_test,
+    is_web_server,
+    uwsgi_stop_warning,
+)
 from ..settings.settings import Settings
-from ..settings.uwsgi import uwsgi_stop_warning
 
 
 class Host:

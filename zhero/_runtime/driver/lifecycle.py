@@ -44,7 +44,7 @@ from typing import Protocol
 from zhero._model.schema.requests import Answer, LeaveResult
 from zhero._system.concurrency import program_exit
 from zhero._system.concurrency.blocking import in_thread
-from zhero._system.concurrency.node_loop import new_node_loop
+from zhero._system.concurrency.loops import new_node_loop
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import Bug, NotRunning
 

@@ -12,9 +12,8 @@ from collections.abc import Callable
 
 from zhero._model.schema.events import EngineEvent, JobFinished, PeerMisbehaved
 from zhero._model.schema.members import Incarnation
-from zhero._model.views.event_table import RATE_LIMITED_EVENTS
+from zhero._model.views.event_table import RATE_LIMITED_EVENTS, format_event
 from zhero._model.views.failure_reports import JOB_FINISHED, report_finished
-from zhero._model.views.log import format_event
 from zhero._system.diagnostics.logger import printable
 
 WINDOW_S = 60.0

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 
 from zhero._model.schema.requests import Answer, Call
-from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.futures import SignalSafeFuture
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.errors import NotRunning
 
 

@@ -20,8 +20,8 @@ from zhero._model.schema.limits import LARGE_BYTES
 from zhero._model.schema.members import ShardName
 from zhero._model.schema.requests import Call, Enqueue, Leave
 from zhero._model.schema.values import RunReport
-from zhero._system.concurrency.background import BackgroundTasks
 from zhero._system.concurrency.blocking import in_thread
+from zhero._system.concurrency.loops import BackgroundTasks
 from zhero._system.lazy_dataclass import dataclass
 
 from ..network.large_messages import large_params, shard_name_of

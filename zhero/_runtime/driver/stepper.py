@@ -30,7 +30,6 @@ from ..executor.handlers import Handler
 from ..network.heartbeat_thread import HeartbeatThread
 from ..network.network import Network
 from ..storage.journal.watch import JournalWatch
-from .alarm import Alarm
 from .callers import Callers
 from .driver_setup import DriverSetup
 from .intake import LocalAcceptance, Storage
@@ -39,7 +38,7 @@ from .preloader import Preloader
 from .scrubber import Scrubber
 from .shared_payloads import SharedPayloads
 from .slowness import CpuUsage, Slowness
-from .timers import Timers
+from .timers import Alarm, Timers
 from .witness import WitnessStore
 
 if TYPE_CHECKING:
@@ -281,7 +280,7 @@ class Stepper:
     # --- steps --------------------------------------------------------------------------------------------------------
 
     # Invariant: after each call into the engine, a step is scheduled, a worker is about to report, or the alarm will
-    # fire soon. The engine's next deadline is computed afterwards (see `alarm.py`).
+    # fire soon. The engine's next deadline is computed afterwards (see `timers.py`).
     def wake(self) -> None:
         """Schedule `step`, which passes pending work to the engine, unless it is already scheduled."""
         if self._step_handle is None and self.is_running:

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from zhero._system.concurrency.background import call_on_loop
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.errors import Snooze
 
 Call = Callable[[dict[str, Any]], Any]

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from operator import itemgetter
 
 from zhero._model.schema.ids import JobId
-from zhero._system.concurrency.background import BackgroundTasks
+from zhero._system.concurrency.loops import BackgroundTasks
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import NotRunning
 

@@ -27,8 +27,7 @@ from zhero._model.schema.idempotency import SALT_HEADER, idempotency_key_of
 from zhero._model.schema.ids import JobId, display_id
 from zhero._model.schema.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from zhero._model.schema.payloads import CARRY_HEADER, DEPTH_HEADER, TRACE_HEADER
-from zhero._model.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_run_of
-from zhero._model.schema.schedules import scheduled_at_ms
+from zhero._model.schema.schedules import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, scheduled_at_ms, scheduled_run_of
 from zhero._model.schema.tags import CALLED_AFTER_HEADER, Tags, labels_of, tags_of
 from zhero._model.schema.values import Progress, Run, Status
 from zhero._model.views.redaction import Redactor

@@ -2,26 +2,26 @@
 
 Django keeps one connection per thread, and closes unusable and obsolete ones before and after each request. A job gets
 the same treatment in the two threads where it can use the ORM: its own, and the one that runs its `sync_to_async` calls
-(`django_threads.py`). It also gets the cache clients of an earlier job (`django_caches.py`).
+(`django_threads.py`). It also gets the cache clients of an earlier job.
 
 This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
 """
 
 import functools
 import inspect
+import itertools
 import sys
 import threading
+from collections import deque
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from zhero._system.concurrency.blocking import running_loop
 from zhero._system.diagnostics.logger import LOG
 
-from .django_autocommit import like_autocommit, release_savepoint
-from .django_caches import CacheClients
 from .django_sessions import after_job, before_job, uses_django
 from .django_threads import SyncCalls
 from .slots import ActiveRun
@@ -252,3 +252,138 @@ def is_in_transaction() -> bool:
 async def is_caller_in_transaction() -> bool:
     """Return `is_in_transaction` for the thread in which the queries of the calling coroutine run."""
     return uses_django() and bool(await sys.modules["asgiref.sync"].sync_to_async(is_in_transaction)())
+
+
+# --- django autocommit ------------------------------------------------------------------------------------------------
+# Imitate autocommit for a job that runs inside the transaction of a Django test.
+#
+# In production, a database error undoes one statement or one `atomic` block, and later queries work. Inside a
+# transaction, the error would also break the job's later queries, its retries and the test.
+
+PREFIX = "zhero_"
+"""The start of the names of this module's savepoints."""
+
+_numbers = itertools.count()
+
+
+@contextmanager
+def like_autocommit(connection: Any) -> Generator[None]:
+    """Keep the calling thread's database errors from breaking the connection's open transaction."""
+    if connection.needs_rollback:  # The test has broken its transaction itself.
+        yield
+        return
+    thread_id, depth = threading.get_ident(), len(connection.savepoint_ids)
+
+    def guard(execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        savepoints: list[str | None] = connection.savepoint_ids  # one entry for each nested `atomic` block
+        if threading.get_ident() != thread_id or any(savepoints[depth : depth + 1]):
+            return execute(sql, *arguments)
+        connection.needs_rollback = False  # Django sets this after a failed `save`.
+        if len(savepoints) > depth:
+            # In production, this block without a savepoint is a transaction, as in `bulk_create`.
+            savepoints[depth:] = [_create_savepoint(connection) for _ in savepoints[depth:]]
+            return execute(sql, *arguments)
+        # Only PostgreSQL aborts a transaction at an error. Releasing a savepoint would also release later ones.
+        if connection.vendor != "postgresql" or str(sql).startswith(("SAVEPOINT", "RELEASE", "ROLLBACK")):
+            return execute(sql, *arguments)
+        name = _create_savepoint(connection)
+        try:
+            return execute(sql, *arguments)
+        except BaseException:
+            _execute_unlogged(connection, connection.ops.savepoint_rollback_sql(name))
+            raise
+        finally:
+            release_savepoint(connection, name)
+
+    connection.execute_wrappers.append(guard)
+    try:
+        yield
+    finally:
+        connection.execute_wrappers.remove(guard)
+        if len(connection.savepoint_ids) == depth:
+            connection.needs_rollback = False
+
+
+def release_savepoint(connection: Any, name: str) -> None:
+    """Release a savepoint. This replaces the connection's `savepoint_commit`, which `atomic` calls."""
+    if name.startswith(PREFIX):
+        _execute_unlogged(connection, connection.ops.savepoint_commit_sql(name))
+    else:
+        cast("Any", type(connection)).savepoint_commit(connection, name)
+
+
+def _create_savepoint(connection: Any) -> str:
+    name = f"{PREFIX}{next(_numbers)}"
+    _execute_unlogged(connection, connection.ops.savepoint_create_sql(name))
+    return name
+
+
+def _execute_unlogged(connection: Any, sql: str) -> None:
+    """Execute a statement that `assertNumQueries` does not count."""
+    with connection.wrap_database_errors, closing(connection.create_cursor()) as cursor:
+        cursor.execute(sql)
+
+
+# --- django caches ----------------------------------------------------------------------------------------------------
+# Reuse the clients of Django's caches for later jobs.
+#
+# Django stores these clients in context variables. A request thread keeps its context and therefore its clients, but
+# each job has a new context, so each job would open its own connection to Redis.
+
+IDLE_MAX_COUNT = 64
+"""The maximum number of unused sets of clients that an event loop keeps. Any other thread needs only one set."""
+
+
+class _Idle(threading.local):
+    def __init__(self) -> None:
+        self.settings: object = None
+        self.clients: deque[dict[str, Any]] = deque()
+
+
+_idle = _Idle()
+_IN_USE: ContextVar[CacheClients] = ContextVar("zhero_cache_clients")
+
+
+class CacheClients:
+    """One client for each cache, which only the current context uses until `give_back`.
+
+    A thread or an asyncio task can outlive the job that has started it, and a client need not be thread-safe. So unless
+    the job is known to have ended entirely, the clients are given back only with the last copy of its context.
+    """
+
+    __slots__ = ("_clients", "_home")
+
+    def __init__(self) -> None:
+        self._clients: dict[str, Any] = {}
+        if (caches := getattr(sys.modules.get("django.core.cache"), "caches", None)) is None:
+            return
+        if _idle.settings is not caches.settings:  # A test can override them.
+            _idle.settings, _idle.clients = caches.settings, deque(maxlen=IDLE_MAX_COUNT)
+        self._home = _idle.clients
+        self._clients = self._home.pop() if self._home else _create_clients(caches)
+        for alias, client in self._clients.items():
+            caches[alias] = client
+        _IN_USE.set(self)
+
+    def end_job(self) -> None:
+        """Call `close` on each client, as Django does after a request. Most clients stay connected."""
+        for client in self._clients.values():
+            try:
+                client.close()
+            except Exception as error:  # A job that has done its work must not run again because of this.
+                LOG.warning("! cannot close a cache connection error=%r", error)
+
+    def give_back(self) -> None:
+        clients, self._clients = self._clients, {}
+        if clients:
+            self._home.append(clients)
+
+    __del__ = give_back
+
+
+def _create_clients(caches: Any) -> dict[str, Any]:
+    clients: dict[str, Any] = {}
+    for alias in caches:
+        with suppress(Exception):  # Django raises the error again if the job uses this cache.
+            clients[alias] = caches.create_connection(alias)
+    return clients

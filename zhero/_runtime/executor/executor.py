@@ -29,7 +29,7 @@ from zhero._model.schema.payloads import depth_of
 from zhero._model.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from zhero._model.schema.values import Run, interrupted_report
 from zhero._model.schema.waits import is_full
-from zhero._system.concurrency.background import BackgroundTasks
+from zhero._system.concurrency.loops import BackgroundTasks
 
 from ..channel import channel_of
 from .batches import Batches, key_of_item

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from zhero._model.codec.sensitive import is_sensitive_job
 from zhero._model.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status
-from zhero._model.views.step_secrets import redactor_of_steps
+from zhero._model.views.redaction import redactor_of_steps
 from zhero._system.lazy_dataclass import dataclass
 
 from .backoff import Backoff, retry_delay_ms

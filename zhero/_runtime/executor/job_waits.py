@@ -5,7 +5,7 @@ import concurrent.futures
 from collections.abc import AsyncGenerator, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
-from zhero._system.concurrency.background import BackgroundTasks
+from zhero._system.concurrency.loops import BackgroundTasks
 
 from .context import RUNNING
 from .slots import ActiveRun, SlotPools

@@ -22,8 +22,8 @@ from zhero._model.schema.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
 from zhero._model.schema.payloads import depth_of
 from zhero._model.schema.values import Run, Status
 from zhero._model.schema.waits import FullTasks, MemoryWait
-from zhero._system.concurrency.background import BackgroundTasks, call_on_loop
 from zhero._system.concurrency.blocking import running_loop
+from zhero._system.concurrency.loops import BackgroundTasks, call_on_loop
 from zhero._system.diagnostics.logger import printable
 from zhero._system.errors import NotRunning
 

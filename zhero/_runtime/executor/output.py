@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from zhero._model.codec.output import Batch, Cursor, Output, split_parts
-from zhero._model.codec.recorded_output import recorded_output
+from zhero._model.codec.step_record import recorded_output
 from zhero._model.schema.continuations import continuation_of
 from zhero._model.schema.limits import OUTPUT_MAX_BYTES, OUTPUT_MAX_COUNT
 from zhero._model.schema.values import Run

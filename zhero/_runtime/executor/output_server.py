@@ -18,7 +18,7 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import INLINE_MAX_BYTES, LARGE_BYTES, MIB
 from zhero._model.schema.stored_output import HEADER_BYTES, with_output
 from zhero._model.schema.values import Outcome, RunReport, Status
-from zhero._system.concurrency.background import call_on_loop
+from zhero._system.concurrency.loops import call_on_loop
 
 from .context import RunningJob
 

@@ -10,8 +10,8 @@ from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import PROGRESS_TEXT_MAX_LENGTH
 from zhero._model.schema.values import Progress, ProgressReport, Run, RunReport, Status, interrupted_report
 from zhero._model.schema.waits import MemoryWait
-from zhero._model.views.step_secrets import redactor_of_steps
-from zhero._system.concurrency.background import call_on_loop
+from zhero._model.views.redaction import redactor_of_steps
+from zhero._system.concurrency.loops import call_on_loop
 
 from .batch_calls import BatchRun, jobs_of
 from .context import PROGRESS_INTERVAL_S, RunningJob

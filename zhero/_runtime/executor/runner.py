@@ -25,7 +25,7 @@ from zhero._model.rules.search import is_suspension
 from zhero._model.schema.definitions import name_among
 from zhero._model.schema.ids import JobId, display_id
 from zhero._model.schema.requests import DURATION_BUCKETS_MS
-from zhero._model.schema.scheduled_runs import scheduled_run_of
+from zhero._model.schema.schedules import scheduled_run_of
 from zhero._model.schema.values import (
     Disposition,
     Failure,
@@ -128,7 +128,7 @@ class Runner:
     def begin(self, slots: Slots, worker: asyncio.Task[None]) -> ActiveRun | None:
         """Take the first job of a pool and register it as running. Return None if the job must not start.
 
-        The caller must hold `slots.lock`. A new rule for starting jobs also needs a place in `clearance.py`.
+        The caller must hold `slots.lock`. A new rule for starting jobs also needs a place in `thread_jobs.py`.
         """
         run = slots.queue.popleft()
         start_by = slots.start_by.pop(run.job, None) if slots.start_by else None

@@ -15,7 +15,7 @@ from dataclasses import replace
 from zhero._model.schema.health import OverdueThread
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.values import Status
-from zhero._system.concurrency.background import BackgroundTasks, call_on_loop
+from zhero._system.concurrency.loops import BackgroundTasks, call_on_loop
 from zhero._system.concurrency.program_exit import abandon_pool_threads
 
 from .children.pool import ProcessPool

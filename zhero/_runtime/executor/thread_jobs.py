@@ -1,37 +1,39 @@
 """Run plain functions in threads.
 
 A worker begins a job on the event loop, and passes it to a thread together with its slot. When the function has
-returned, the thread begins the next queued job of the slot pool itself, if `clearance.py` allows that. Otherwise the
+returned, the thread begins the next queued job of the slot pool itself, if it has a *clearance*. Otherwise the
 slot returns to the loop with the outcome.
 
 Only the loop counts slots and registers runs. It learns of a job that a thread has begun from the outcome of the job
-before it, up to one batch later (see `thread_outcomes.py`). Code that needs the exact state uses `ThreadJobs.settled`.
+before it, up to one batch later. Code that needs the exact state uses `ThreadJobs.settled`.
 """
 
 import asyncio
 import math
 import threading
 import time
-from collections.abc import Awaitable, Generator, Mapping
+from collections import deque
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from zhero._model.schema.ids import JobId
-from zhero._model.schema.values import Failure, Outcome, Status
-from zhero._system.concurrency.background import BackgroundTasks
+from zhero._model.schema.schedules import scheduled_run_of
+from zhero._model.schema.values import Failure, Outcome, Run, Status
+from zhero._system.concurrency.loops import BackgroundTasks, call_on_loop
 from zhero._system.errors import Interrupted
+from zhero._system.os.clocks import since_boot_ns
 
 from .caller_thread import CallerThread
-from .clearance import Clearance
 from .context import RUNNING
 from .django_connections import with_connections
 from .django_sessions import before_thread_exit
 from .forks import is_child_of_job
+from .handlers import Handler
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
 from .runner import Runner
 from .slots import ActiveRun
-from .thread_outcomes import ThreadOutcome, ThreadOutcomes
 from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
@@ -286,3 +288,134 @@ class ThreadJobs:
             return following
         finally:
             self._lock.release()
+
+
+# --- thread outcomes --------------------------------------------------------------------------------------------------
+
+BATCH_S = 0.004
+"""The longest time for which an outcome waits for further ones, while its thread continues with other jobs."""
+OVERDUE_S = 0.01
+"""The age of an uncollected outcome from which threads take no further jobs, so that the loop gets the GIL."""
+
+ThreadOutcome = tuple[ActiveRun, ResultOrAwaitable, ActiveRun | None]
+"""A run whose function has returned, its result, and the run that the thread has started in the same slot, if any."""
+
+
+class ThreadOutcomes:
+    """The outcomes that the loop has not collected yet. At most one wake-up of the loop is pending.
+
+    Args:
+        collect: Empties `queue` on the loop, and returns whether further outcomes are expected soon.
+
+    Attributes:
+        queue: The outcomes, oldest first. A thread calls `announce` after it has appended one.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, collect: Callable[[], bool]) -> None:
+        self.queue: deque[ThreadOutcome] = deque()
+        self._loop = loop
+        self._collect = collect
+        self._is_wake_pending = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def add(self, outcome: ThreadOutcome) -> None:
+        """Add an outcome that must not wait. Any thread may call this method."""
+        self.queue.append(outcome)
+        self.announce(can_wait=False)
+
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the loop is late in collecting the outcomes. Any thread may call this method."""
+        try:
+            return bool(self.queue) and now - self.queue[0][0].ended_at > OVERDUE_S
+        except IndexError:  # The loop has just taken the last one.
+            return False
+
+    def announce(self, *, can_wait: bool) -> None:
+        """Make the loop collect the outcomes at once, or within `BATCH_S`. Any thread may call this method."""
+        if not (self._is_wake_pending or (can_wait and self._timer is not None)):
+            self._is_wake_pending = True
+            call_on_loop(self._loop, self._on_wake)
+
+    # Both callbacks reset their field before they collect, so that an outcome that they miss wakes the loop again.
+
+    def _on_wake(self) -> None:
+        self._is_wake_pending = False
+        self._collect_batch()
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._collect_batch()
+
+    def _collect_batch(self) -> None:
+        if self._collect() and self._timer is None:
+            self._timer = self._loop.call_later(BATCH_S, self._on_timer)
+
+
+# --- clearance --------------------------------------------------------------------------------------------------------
+# Decide which queued jobs a thread may start without asking the event loop.
+#
+# Only the loop may ask the engine whether a job can start. While the answer is yes for every job, the loop gives the
+# threads a *clearance*, which expires unless the loop renews it. A job that has rules of its own always starts on the
+# loop (see `Runner.begin`).
+
+VALID_NS = 50_000_000
+"""How long threads can start jobs after the loop was blocked or the process was frozen. That is far below a stall."""
+
+
+class Clearance:
+    """The clearance of one executor's threads. Call its methods on the loop, unless their docstrings say otherwise.
+
+    Attributes:
+        must_wait: The engine's `must_delay_starts`. Until the driver sets it, every job starts on the loop.
+    """
+
+    def __init__(self) -> None:
+        self.must_wait: Callable[[], bool] = lambda: True
+        self._handlers: dict[str, Handler] = {}
+        self._until_ns = 0
+        self._suspended_until = -math.inf
+
+    def add_task(self, handler: Handler) -> None:
+        """Let the clearance cover a task, because the loop has started one of its jobs."""
+        if not (handler.is_exclusive or handler.batch):
+            self._handlers[handler.name] = handler
+
+    def forget_tasks(self) -> None:
+        self._handlers = {}
+
+    def renew(self) -> None:
+        """Grant or revoke the clearance. Do not call this between an input of the engine and its effects."""
+        # The clock comes first, so that a freeze during the question cannot extend an outdated answer.
+        until_ns = since_boot_ns() + VALID_NS
+        self._until_ns = 0 if self.must_wait() else until_ns
+
+    def check(self) -> None:
+        """Revoke the clearance if the engine's latest input forbids starts."""
+        if self._until_ns and (since_boot_ns() >= self._until_ns or self.must_wait()):
+            self.revoke()
+
+    def revoke(self) -> None:
+        """End the clearance until the next `renew`."""
+        self._until_ns = 0
+
+    def suspend(self, duration_s: float = math.inf) -> None:
+        """Make every job start on the loop for some time, or for ever. Any thread may call this method."""
+        self._suspended_until = max(self._suspended_until, time.monotonic() + duration_s)
+
+    def handler_for(self, run: Run, now: float) -> Handler | None:
+        """Return the handler of a job that a thread may start now, or else None. Any thread may call this method."""
+        if since_boot_ns() >= self._until_ns or now < self._suspended_until:
+            return None
+        header = run.header
+        if (
+            type(run) is not Run
+            or header.once
+            or header.limits
+            or (header.carried and scheduled_run_of(header.carried))
+        ):
+            return None
+        return self._handlers.get(header.task)

@@ -14,7 +14,7 @@ from zhero._model.schema.records import Interruption, JobRecord
 from zhero._model.schema.stored_output import without_output
 from zhero._model.schema.values import Outcome, RunReport, Status
 from zhero._model.views.internal_tasks import has_history
-from zhero._model.views.step_secrets import redactor_of_steps
+from zhero._model.views.redaction import redactor_of_steps
 
 from ..clock import Clock
 from ..executor.attempt_notes import LOG_LINE_MAX_LENGTH

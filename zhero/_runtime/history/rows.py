@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, cast
 
+from msgpack import Unpacker
+
 from zhero._model.codec.sensitive import RESULT, hide, hide_in_result, is_sensitive_job, may_have_secret_names
 from zhero._model.codec.sizes import is_larger_than
 from zhero._model.codec.texts import text_of
@@ -21,22 +23,21 @@ from zhero._model.schema.continuations import fresh_start_in
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, context_headers
 from zhero._model.schema.records import Interruption, JobRecord
-from zhero._model.schema.scheduled_runs import EXTRA_RUN_HEADER, scheduled_run_of
+from zhero._model.schema.schedules import EXTRA_RUN_HEADER, scheduled_run_of
 from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero._model.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from zhero._model.schema.workflows import StepSpec
 from zhero._model.views.durable_steps import step_views
 from zhero._model.views.models import status_of
-from zhero._model.views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
-from zhero._model.views.step_secrets import redactor_of_steps
+from zhero._model.views.redaction import HIDDEN, Redactor, redact_keys, redactor_of_steps, safe_repr
 from zhero._system.errors import ParamsInvalid
 from zhero._system.lazy_dataclass import dataclass
 
 from ..executor.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..executor.failures import escape_surrogates
 from ..executor.results import redact_failure
+from .arguments import argument_hashes, words_of
 from .buffer import Attempt, Ending
-from .large_arguments import DECODED_MAX_BYTES, is_large_placeholder, large_placeholder, outline_arguments
 from .records import (
     CLEANUP_OF_LABEL,
     POSITION_SHIFT,
@@ -47,7 +48,6 @@ from .records import (
     pack_details,
     position_at,
 )
-from .terms import argument_hashes, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
 """The size up to which a job's encoded arguments are stored in full."""
@@ -372,3 +372,59 @@ def _encode(value: object) -> bytes:
         return b""
     # The placeholder can be longer than the value that it hides.
     return data if len(data) <= 4 * PARAMS_MAX_BYTES else b""
+
+
+# --- large arguments --------------------------------------------------------------------------------------------------
+# Read the start of each argument of a large payload, without decoding all of it.
+#
+# Decoding holds the GIL, so a payload of many megabytes would stall the event loop even from the history's thread.
+
+DECODED_MAX_BYTES = 256 * 1024
+"""The size up to which the history decodes a whole value."""
+_START_BYTES = 2_048
+_STRING_32, _BYTES_32 = 0xDB, 0xC6  # the MessagePack markers that are followed by a length of four bytes
+
+
+def outline_arguments(params: bytes, max_count: int) -> dict[str, Any]:
+    """Return the first arguments, with only the start of long strings.
+
+    The result ends with the first large list or dict, because the end of such a value cannot be found quickly.
+    """
+    values: dict[str, Any] = {}
+    try:
+        header = _unpacker(params, 0)
+        count, offset = min(max_count, header.read_map_header()), header.tell()
+        for _ in range(count):
+            name, offset = _read(params, offset)
+            values[name] = large_placeholder(len(params) - offset)
+            values[name], offset = _read(params, offset)
+    except Exception:  # msgpack raises many kinds of error for a value that is cut off.
+        return values
+    return values
+
+
+def large_placeholder(size_bytes: int) -> str:
+    """Return the text that stands for a value that is too large to decode."""
+    return f"(about {size_bytes:,} bytes)"
+
+
+def is_large_placeholder(text: str) -> bool:
+    return text.startswith("(about ") and text.endswith(" bytes)")
+
+
+def _read(data: bytes, offset: int) -> tuple[Any, int]:
+    """Return the value at `offset`, and the offset of the next value."""
+    if data[offset] in (_STRING_32, _BYTES_32):
+        first, size = offset + 5, int.from_bytes(data[offset + 1 : offset + 5])
+        start = data[first : first + min(size, _START_BYTES)]
+        return start.decode(errors="ignore") if data[offset] == _STRING_32 else start, first + size
+    unpacker = _unpacker(data, offset)
+    unpacker.skip()
+    end = offset + unpacker.tell()
+    return decode(data[offset:end]), end
+
+
+def _unpacker(data: bytes, offset: int) -> Unpacker:
+    unpacker = Unpacker()
+    unpacker.feed(data[offset : offset + DECODED_MAX_BYTES])
+    return unpacker

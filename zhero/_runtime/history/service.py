@@ -21,15 +21,15 @@ from zhero._model.rules.search import Selection
 from zhero._model.schema.history import HistoryHooks
 from zhero._model.schema.limits import MIB
 from zhero._model.schema.requests import Answer, Call
-from zhero._system.concurrency.background import BackgroundTasks
 from zhero._system.concurrency.blocking import WorkerThread, in_thread
+from zhero._system.concurrency.loops import BackgroundTasks
 
 from ..clock import Clock
 from ..driver.preloader import Feed
 from ..executor.attempt_notes import observe_log_records
 from ..executor.context import current_notes
 from ..executor.runner import Runner
-from ..network.heartbeat_times import seconds_until_read
+from ..network.heartbeats import seconds_until_read
 from . import counts
 from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .buffer import Buffer

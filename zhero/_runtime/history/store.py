@@ -29,6 +29,7 @@ from zhero._model.schema.values import Failure
 from zhero._system.os.files import private_opener
 
 from . import counts, erasure_table, tag_index
+from .arguments import candidates
 from .erasure_table import ErasureTable, erasure_row, is_row_erased, newer_than
 from .records import (
     LAST_POSITION,
@@ -51,7 +52,6 @@ from .records import (
     unpack_details,
 )
 from .rows import may_lack_arguments
-from .terms import candidates
 
 VERSION = 2
 """The latest version of the file format. It is independent of the journal's version."""

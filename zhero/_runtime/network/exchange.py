@@ -31,8 +31,16 @@ from zhero._model.schema.messages import Frame
 from zhero._system.lazy_dataclass import dataclass
 
 from ..payload_registry import EXPECTED_S, USED_S, PayloadRegistry
-from .downloads import CHUNK_BYTES, DOWNLOADS_MAX_COUNT, RECEIVING_MAX_BYTES, WINDOW_BYTES, Download, Downloads
-from .held_frames import HeldFrame, HeldFrames
+from .downloads import (
+    CHUNK_BYTES,
+    DOWNLOADS_MAX_COUNT,
+    RECEIVING_MAX_BYTES,
+    WINDOW_BYTES,
+    Download,
+    Downloads,
+    HeldFrame,
+    HeldFrames,
+)
 from .large_messages import substitute_for
 
 TICK_S = 0.5

@@ -25,8 +25,7 @@ from zhero._system.concurrency.blockage import Blockage, inspect_thread
 from zhero._system.diagnostics.logger import indented
 
 from .authenticator import Authenticator
-from .heartbeat_times import EARLY_S, seconds_until_publish, seconds_until_read
-from .heartbeats import HeartbeatPublisher
+from .heartbeats import EARLY_S, HeartbeatPublisher, seconds_until_publish, seconds_until_read
 
 CHECK_INTERVAL_S = 0.5
 """Maximum time between two marks, and between two checks of the mark."""

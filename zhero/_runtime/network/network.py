@@ -26,8 +26,8 @@ from zhero._model.schema.ids import NodeId
 from zhero._model.schema.limits import PORT_COUNT
 from zhero._model.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero._model.schema.messages import Frame
-from zhero._system.concurrency.background import BackgroundTasks
 from zhero._system.concurrency.blocking import in_thread
+from zhero._system.concurrency.loops import BackgroundTasks
 from zhero._system.errors import BindFailed, ConfigError, RuntimeDirInvalid
 from zhero._system.lazy_dataclass import dataclass
 from zhero._system.os.support import production_obstacle
@@ -40,7 +40,7 @@ from ..payload_registry import PayloadRegistry
 from .authenticator import Authenticator
 from .descriptors import ensure_descriptors
 from .heartbeats import HeartbeatPublisher
-from .shared_port import is_held_by_local_node, spare_endpoints
+from .ports import is_held_by_local_node, spare_endpoints
 from .transport import Transport
 
 RESOLVE_RETRY_S = 2.0

@@ -23,7 +23,7 @@ import zmq
 from zhero._model.codec import frames as wire
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.messages import Frame, IntakeAck, Rejected
-from zhero._model.views.log import sanitize_untrusted
+from zhero._model.views.event_table import sanitize_untrusted
 
 from ..discovery.secrets import Keyring
 from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, new_socket

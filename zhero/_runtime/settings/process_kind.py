@@ -9,14 +9,13 @@ import signal
 import sys
 import time
 from importlib.util import find_spec
+from typing import Any
 lazy import asyncio
 
 from zhero._system.concurrency.loaded_modules import loaded_module
 from zhero._system.concurrency.reloader_exit import is_reloader_child
 from zhero._system.diagnostics.private_names import has_private_names, warn_of_change
 from zhero._system.os.ancestors import origin_of_variable
-
-from .uwsgi import uwsgi_module
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
 RELOADER_WAIT_S = 60.0
@@ -210,3 +209,30 @@ def _program_name() -> str:
 # Set the id on import, because a test may start a subprocess before it reads any settings.
 if is_test_runner():
     os.environ.setdefault(RUN_VARIABLE if _is_unittest() else PYTEST_RUN_VARIABLE, str(os.getpid()))
+
+
+# --- uwsgi ------------------------------------------------------------------------------------------------------------
+# Detect the uWSGI server, and check that its options let a node shut down gracefully.
+
+_GRACEFUL_STOP = "gracefully_kill_them_all"
+
+
+def uwsgi_module() -> Any:
+    """Return the `uwsgi` module if this process runs under the uWSGI server, and otherwise None."""
+    module = sys.modules.get("uwsgi")
+    return module if hasattr(module, "worker_id") else None
+
+
+def uwsgi_stop_warning() -> str:
+    """Return a warning if this process runs under uWSGI and no signal stops that server gracefully, or else "".
+
+    By default, uWSGI ends its workers at once. A worker that is handling a request then exits without running any
+    Python code, so no exit hook can drain the node.
+    """
+    uwsgi = uwsgi_module()
+    if uwsgi is None or any(_GRACEFUL_STOP in repr(value) for value in uwsgi.opt.values()):
+        return ""
+    return (
+        "uWSGI does not stop gracefully on SIGTERM, which can kill running jobs: "
+        f'start it with --master --hook-master-start "unix_signal:15 {_GRACEFUL_STOP}"'
+    )

@@ -18,11 +18,10 @@ from ..discovery.directory import parse_endpoint
 from ..discovery.identity import read_identity
 from ..discovery.project import TITLE_MAX_LENGTH, Project
 from ..discovery.secrets import read_secret_file
-from .default_folder import cluster_root
+from .defaults import cluster_root, default_history_bytes, default_max_bytes
 from .fields import JOURNAL_ROOT
 from .process_kind import id_of_test_run, is_development_server, is_reloader, is_test
 from .settings import SETTINGS, Settings, default_name
-from .size_defaults import default_history_bytes, default_max_bytes
 from .sources import (
     DEPLOYMENT_SETTINGS,
     ProjectConfig,

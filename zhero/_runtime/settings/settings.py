@@ -32,11 +32,9 @@ from ..discovery.identity import Identity
 from ..discovery.project import ROOT, Project
 from ..discovery.secrets import Secret
 from . import fields
-from .default_folder import cluster_root, state_roots
-from .fields import JOURNAL_ROOT, Kind
+from .defaults import HISTORY_BYTES, cluster_root, state_roots
+from .fields import JOURNAL_ROOT, WORKERS_MAX, Kind
 from .process_kind import is_development_server, is_gunicorn, is_reloader, is_test
-from .queues import WORKERS_MAX
-from .size_defaults import HISTORY_BYTES
 
 GUNICORN_CALL_WAIT_MS = 20_000
 """The longest time that a call in a gunicorn worker waits for a member, or for silent seeds without `solo_after`.

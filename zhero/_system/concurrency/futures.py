@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from ..os import interrupts
-from .background import call_on_loop
+from .loops import call_on_loop
 
 _LOG = logging.getLogger("concurrent.futures")  # where the base class reports a failed callback
 

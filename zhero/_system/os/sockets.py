@@ -1,4 +1,7 @@
-"""Operations on TCP sockets. See Linux's tcp(7) and socket(7), and Winsock's "Using SO_REUSEADDR"."""
+"""Operations on TCP sockets, and the addresses of this host.
+
+See Linux's tcp(7) and socket(7), and Winsock's "Using SO_REUSEADDR".
+"""
 
 import contextlib
 import errno
@@ -7,6 +10,8 @@ import socket
 import struct
 import sys
 from array import array
+
+import psutil
 
 _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 """Linux's `SO_ATTACH_FILTER` and `SO_DETACH_FILTER`, which the `socket` module does not define."""
@@ -94,3 +99,11 @@ def received_bytes(connection: socket.socket) -> int | None:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES)
             return int(struct.unpack_from("=Q", info, _RECEIVED_OFFSET)[0])
     return None
+
+
+# --- interfaces -------------------------------------------------------------------------------------------------------
+
+
+def interface_addresses(family: socket.AddressFamily) -> list[str]:
+    """Return the addresses of one family, in the order of the interfaces."""
+    return [each.address for addresses in psutil.net_if_addrs().values() for each in addresses if each.family == family]

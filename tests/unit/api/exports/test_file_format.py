@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.seeds import variants
-from zhero._api.exports import file_format, text_lines
+from zhero._api.exports import file_format
 from zhero._api.exports.contents import Contents, ExportedJob, ExportedSchedule, no_progress
 from zhero._api.exports.file_format import export_lines, parse_export, read_export, write_export
 from zhero._model.schema.constraints import LimitSpec, UniqueKey
@@ -297,7 +297,7 @@ def test_wrong_file_is_refused_by_name(data: bytes, number: int, reason: str, tm
 def test_endless_line_is_refused_early(
     start: bytes, filler: bytes, reason: str, max_mib: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(text_lines, "LINE_MAX_BYTES", 8 << 20)
+    monkeypatch.setattr(file_format, "LINE_MAX_BYTES", 8 << 20)
     pipe = Pipe(start, filler)
     with pytest.raises(ExportInvalid, match=f"standard input, {reason}"):
         read_export(io.BufferedReader(pipe), no_progress)

@@ -400,7 +400,7 @@ async def test_export_has_the_outcome_that_a_paused_parent_has_not_taken(tmp_pat
 
 @pytest.mark.parametrize("is_plain", variants([False, True], in_ci=[True]))
 async def test_short_waits_need_no_replay_and_no_slot(is_plain, monkeypatch):
-    monkeypatch.setattr("zhero._api.steps.lingering.LINGER_MIN_S", 3.0)
+    monkeypatch.setattr("zhero._api.steps.waits.LINGER_MIN_S", 3.0)
 
     async def run():
         return [(await price.invoke(n)).cents for n in range(5)], zhero.current().attempt

@@ -11,8 +11,7 @@ import pydantic
 import pytest
 
 import zhero
-from zhero._api.tasks.limit_keys import Key, encode_key
-from zhero._api.tasks.limit_lookup import match_for_caller
+from zhero._api.tasks.limit_lookup import Key, encode_key, match_for_caller
 from zhero._api.tasks.template import definition_of
 from zhero._model.codec.matching import convert_key, read_param
 from zhero._model.codec.values import encode

@@ -17,7 +17,7 @@ from zhero._model.schema.events import LimitOverridden
 from zhero._model.schema.overrides import ListOverrides, SetLimit
 from zhero._model.schema.requests import ActionResult, Refusal, Refused
 from zhero._model.schema.values import TaskSpec
-from zhero._model.views.log import format_event
+from zhero._model.views.event_table import format_event
 
 DONE = ActionResult(True)
 MAIL = TaskSpec("mail")

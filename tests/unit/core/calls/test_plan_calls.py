@@ -30,7 +30,7 @@ from zhero._model.schema.requests import (
     Refused,
 )
 from zhero._model.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
-from zhero._model.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
+from zhero._model.schema.schedules import SCHEDULED_RUN_HEADER, ScheduledRun
 from zhero._model.schema.stored_as_jobs import SCHEDULE_TASK
 from zhero._model.schema.values import Disposition, JobInfo, Outcome, RunReport, Status, TaskSpec
 from zhero._system.errors import TaskInvalid

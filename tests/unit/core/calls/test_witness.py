@@ -10,7 +10,7 @@ from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
 from tests.support.seeds import variants
 from zhero._core.calls.intake import RETRY_MS, Admitted
 from zhero._core.calls.witness import MESSAGE_MAX_COUNT, RECORD_MAX_BYTES, RECORD_MAX_COUNT
-from zhero._core.replication import witnessed
+from zhero._core.replication import unreplicated
 from zhero._model.schema.entries import Put
 from zhero._model.schema.events import PeerMisbehaved
 from zhero._model.schema.ids import NO_JOB
@@ -249,7 +249,7 @@ def test_long_queue_needs_several_messages():
 
 @pytest.mark.parametrize("bound", [("UNREPLICATED_MAX_COUNT", 2), ("UNREPLICATED_MAX_BYTES", 2 * len(NO_PARAMS))])
 def test_records_are_bounded_until_their_entries_arrive(monkeypatch, bound):
-    monkeypatch.setattr(witnessed, *bound)
+    monkeypatch.setattr(unreplicated, *bound)
     cluster, primary, witness = witnessed_cluster()
     assert [confirm(witness, add(primary)) for _ in range(3)] == [True, True, False]
     primary.do(primary.engine.disk.handle_intake)

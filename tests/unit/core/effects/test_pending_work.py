@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster
 from tests.support.seeds import variants
-from zhero._core.effects.pending_work import PendingWork
+from zhero._core.effects.buffer import PendingWork
 from zhero._core.engine.rounds import Rounds
 from zhero._core.failover.placement import Placement
 from zhero._model.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished

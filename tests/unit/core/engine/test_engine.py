@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero import __version__
-from zhero._core.draining.deadlines import STOP_MS
+from zhero._core.draining.remaining_jobs import STOP_MS
 from zhero._model.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero._model.schema.entries import Entry
 from zhero._model.schema.events import (

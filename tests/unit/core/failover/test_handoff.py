@@ -13,7 +13,7 @@ from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from tests.support.seeds import variants
 from zhero import __version__
-from zhero._core.draining.successors import Successors
+from zhero._core.draining.remaining_jobs import Successors
 from zhero._core.replication.readiness import Readiness
 from zhero._core.shard import snapshot
 from zhero._model.schema.effects import Effect, Send

@@ -18,7 +18,7 @@ from zhero._model.schema.events import PeerDied, ShardLost
 from zhero._model.schema.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
 from zhero._model.schema.members import ShardId
 from zhero._model.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
-from zhero._model.views.log import format_event
+from zhero._model.views.event_table import format_event
 
 HOUR_MS = 3_600_000
 

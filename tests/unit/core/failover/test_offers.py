@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
-from zhero._core.draining.successors import Successors
+from zhero._core.draining.remaining_jobs import Successors
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.messages import HandoffChunk, ShardMoved
 from zhero._model.schema.requests import Leave

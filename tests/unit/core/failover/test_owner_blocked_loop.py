@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from tests.support.seeds import variants
-from zhero._core.draining.deadlines import DEADLINE_EXTENSION_MS
+from zhero._core.draining.remaining_jobs import DEADLINE_EXTENSION_MS
 from zhero._core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero._core.failover.takeover import Takeover
 from zhero._core.replication.roles import Role

@@ -17,8 +17,8 @@ from zhero._model.schema.limits import Limits
 from zhero._model.schema.members import Incarnation, ShardId
 from zhero._model.schema.payloads import NO_PARAMS
 from zhero._model.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult
+from zhero._model.schema.timestamps import NO_VERSION, Version
 from zhero._model.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
-from zhero._model.schema.versions import NO_VERSION, Version
 
 LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier, variants
-from zhero._core.draining.deadlines import STOP_MS
+from zhero._core.draining.remaining_jobs import STOP_MS
 from zhero._core.engine.recovery import rebuild_shard
 from zhero._model.schema.constraints import LimitSpec
 from zhero._model.schema.events import DiskFailed

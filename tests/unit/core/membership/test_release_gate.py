@@ -25,7 +25,7 @@ from zhero._model.schema.requests import (
     Welcome,
 )
 from zhero._model.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX
-from zhero._model.views.log import UNTRUSTED_MAX_LENGTH
+from zhero._model.views.event_table import UNTRUSTED_MAX_LENGTH
 
 
 def update_of(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.support.conversations import Node
 from tests.support.unique_jobs import enqueue_one, params
-from zhero._core.shard.aliases import AliasIndex, unpack_aliases
+from zhero._core.shard.other_ids import AliasIndex, unpack_aliases
 from zhero._model.schema.constraints import UniqueRule
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import ALIASES_MAX_COUNT

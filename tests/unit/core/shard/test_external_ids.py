@@ -5,8 +5,8 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster
 from tests.support.seeds import variants
-from zhero._core.shard.external_ids import ExternalIds
-from zhero._model.codec.celery_ids import CELERY_IDS
+from zhero._core.shard.other_ids import ExternalIds
+from zhero._model.codec.for_engine import CELERY_IDS
 from zhero._model.schema.limits import UNPACKED_BYTES
 from zhero._model.schema.requests import Leave, ListJobs
 

@@ -16,7 +16,7 @@ from zhero._model.codec.matching import convert_key, earlier_unique_keys, matche
 from zhero._model.codec.values import encode
 from zhero._model.schema.constraints import UniqueRule
 from zhero._model.schema.limits import SHAPE_MAX_BYTES
-from zhero._runtime.history.terms import argument_hashes, wanted_hashes
+from zhero._runtime.history.arguments import argument_hashes, wanted_hashes
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 ID = UUID(int=0xABC)

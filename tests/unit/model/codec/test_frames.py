@@ -85,11 +85,10 @@ from zhero._model.schema.gossip import (
     TaskTable,
     VoterInfo,
 )
-from zhero._model.schema.health import Death
+from zhero._model.schema.health import Death, ShardLoss
 from zhero._model.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero._model.schema.ids import JobId, NodeId
 from zhero._model.schema.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.mail import Letter, LetterKind, Mailbox, NewJob
 from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId, ShardSummary
 from zhero._model.schema.messages import (
@@ -207,6 +206,7 @@ from zhero._model.schema.requests import (
     WakeJob,
     Welcome,
 )
+from zhero._model.schema.timestamps import Version
 from zhero._model.schema.values import (
     Disposition,
     Failure,
@@ -222,7 +222,6 @@ from zhero._model.schema.values import (
     Status,
     TaskSpec,
 )
-from zhero._model.schema.versions import Version
 from zhero._model.schema.waits import MemoryWait
 from zhero._model.schema.workflows import StepInput, StepSpec
 from zhero._system.errors import ZheroError

@@ -8,8 +8,15 @@ import pytest
 
 from zhero._model.codec.output import Cursor, Output, first_cursor, pack_stored, split_parts, unpack_stored
 from zhero._model.codec.output_polls import POLL_PREFIX, unpack_news, unpack_poll
-from zhero._model.codec.recorded_output import layout_entry, recorded_output
-from zhero._model.codec.step_record import CallId, CallKind, EntryOutcome, RecordEntry, pack_entry
+from zhero._model.codec.step_record import (
+    CallId,
+    CallKind,
+    EntryOutcome,
+    RecordEntry,
+    layout_entry,
+    pack_entry,
+    recorded_output,
+)
 from zhero._model.codec.values import encode
 from zhero._model.schema.stored_output import split_output, with_output
 from zhero._model.schema.values import OLD_STEP_RECORD_PREFIX, STEP_RECORD_PREFIX, Outcome, Status

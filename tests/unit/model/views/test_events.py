@@ -11,13 +11,13 @@ from typing import Any, get_args
 import pytest
 
 from zhero._model.schema import events as engine_events
+from zhero._model.schema.health import ShardLoss
 from zhero._model.schema.ids import JobId, NodeId
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.members import Incarnation, MemberInfo, ShardId
 from zhero._model.schema.overrides import LimitOverride
 from zhero._model.schema.values import Failure, Status
 from zhero._model.views import events as module
-from zhero._model.views.event_table import TEXTS, Description, Entry
+from zhero._model.views.event_table import TEXTS, Description, Entry, format_event
 from zhero._model.views.events import (
     Event,
     Events,
@@ -29,7 +29,6 @@ from zhero._model.views.events import (
     TaskEvent,
     to_public_event,
 )
-from zhero._model.views.log import format_event
 
 PATIENCE_S = 10.0
 INCARNATION = Incarnation(NodeId(bytes(range(16))), 1, 0)

@@ -27,7 +27,7 @@ from zhero._runtime.discovery.addresses import (
 )
 from zhero._runtime.discovery.directory import connectable_endpoint, format_endpoint, parse_endpoint
 from zhero._runtime.network.sockets import bind, new_context, new_socket
-from zhero._system.os.interfaces import interface_addresses
+from zhero._system.os.sockets import interface_addresses
 
 TIMEOUT_S = 10.0
 

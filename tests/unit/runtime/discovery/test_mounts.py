@@ -9,7 +9,7 @@ import pytest
 
 import zhero
 from zhero._cli.main import main
-from zhero._runtime.discovery.mounts import network_warning
+from zhero._runtime.discovery.surroundings import network_warning
 
 
 def mount(folder: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zhero._runtime.discovery.platforms import isolating_platform
+from zhero._runtime.discovery.surroundings import isolating_platform
 
 CLOUD_RUN = {"K_SERVICE": "shop", "K_REVISION": "shop-1", "K_CONFIGURATION": "shop"}
 

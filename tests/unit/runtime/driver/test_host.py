@@ -22,7 +22,7 @@ from zhero._runtime.settings.resolve import resolve
 def test_only_a_server_that_keeps_its_disk_will_restart(
     tmp_path, monkeypatch, is_server, file_system, variables, settings, expected
 ):
-    monkeypatch.setattr("zhero._runtime.discovery.mounts.file_system_type", lambda folder: file_system)
+    monkeypatch.setattr("zhero._runtime.discovery.surroundings.file_system_type", lambda folder: file_system)
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)

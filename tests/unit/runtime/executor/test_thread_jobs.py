@@ -23,12 +23,12 @@ from tests.support.waiting import until, until_sync
 from zhero._model.codec.values import decode
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.requests import ActionResult
-from zhero._model.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
+from zhero._model.schema.schedules import SCHEDULED_RUN_HEADER, ScheduledRun
 from zhero._model.schema.values import Disposition, Run, Status
-from zhero._runtime.executor import clearance, executor, stopping, thread_outcomes
+from zhero._runtime.executor import executor, stopping, thread_jobs
 from zhero._runtime.executor.context import current
 from zhero._runtime.executor.handlers import Handler
-from zhero._runtime.executor.thread_outcomes import ThreadOutcomes
+from zhero._runtime.executor.thread_jobs import ThreadOutcomes
 
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
@@ -39,8 +39,8 @@ pytestmark = pytest.mark.anyio
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Stop the clock of the clearance, which then expires only if a test advances `ns`. No outcome is overdue."""
     clock = SimpleNamespace(ns=1)
-    monkeypatch.setattr(clearance, "since_boot_ns", lambda: clock.ns)
-    monkeypatch.setattr(thread_outcomes, "OVERDUE_S", math.inf)
+    monkeypatch.setattr(thread_jobs, "since_boot_ns", lambda: clock.ns)
+    monkeypatch.setattr(thread_jobs, "OVERDUE_S", math.inf)
     return clock
 
 
@@ -141,13 +141,13 @@ async def test_each_job_has_its_own_context() -> None:
 async def test_thread_starts_nothing_after_a_freeze(clock: SimpleNamespace) -> None:
     async with Line() as line:
         jobs = await line.queue(2)
-        clock.ns += clearance.VALID_NS
+        clock.ns += thread_jobs.VALID_NS
         assert line.run_without_loop() == [0]
         await line.wait_finished(jobs[-1])
 
 
 async def test_thread_stops_while_an_outcome_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thread_outcomes, "OVERDUE_S", -1.0)
+    monkeypatch.setattr(thread_jobs, "OVERDUE_S", -1.0)
     async with Line() as line:
         jobs = await line.queue(3)
         assert line.run_without_loop() == [0, 1]

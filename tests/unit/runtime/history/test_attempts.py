@@ -2,7 +2,7 @@
 
 import pytest
 
-from zhero._runtime.history.attempts import attempt_views
+from zhero._runtime.history.queries import attempt_views
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.support.ports import free_port
-from zhero._runtime.network.fixed_port import open_when_port_is_free
+from zhero._runtime.network.ports import open_when_port_is_free
 from zhero._system.errors import BindFailed
 
 

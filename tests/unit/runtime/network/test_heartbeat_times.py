@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from zhero._runtime.network.heartbeat_times import READ_DELAY_S, seconds_until_publish, seconds_until_read
+from zhero._runtime.network.heartbeats import READ_DELAY_S, seconds_until_publish, seconds_until_read
 
 
 @pytest.mark.parametrize("now_s", [1_000.0, 1_000.01, 1_000.3, 1_000.49])

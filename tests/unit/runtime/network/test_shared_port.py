@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.network import OpenNetwork, open_network
 from tests.support.ports import free_port
-from zhero._runtime.network.shared_port import spare_endpoints
+from zhero._runtime.network.ports import spare_endpoints
 from zhero._system.errors import ConfigError
 
 PORT_COUNT = 8

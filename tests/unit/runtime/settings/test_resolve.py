@@ -16,9 +16,9 @@ import zhero
 from zhero._model.schema.limits import Limits
 from zhero._runtime.discovery.identity import SECRET_PREFIX, make_key_file
 from zhero._runtime.discovery.secrets import PREFIX, Secret, generate
+from zhero._runtime.settings.defaults import default_max_bytes
 from zhero._runtime.settings.resolve import resolve
 from zhero._runtime.settings.settings import SETTINGS, Settings
-from zhero._runtime.settings.size_defaults import default_max_bytes
 from zhero._system.errors import ConfigError
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from zhero._system.concurrency.node_loop import NodeLoop, new_node_loop
+from zhero._system.concurrency.loops import NodeLoop, new_node_loop
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows has another kind of event loop")
 

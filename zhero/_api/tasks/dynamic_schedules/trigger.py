@@ -16,7 +16,7 @@ from zhero._model.cron.expressions import next_occurrence_ms, split_zone
 from zhero._model.schema.ids import NO_JOB, JobId
 from zhero._model.schema.requests import ChangeSchedule, FindJob, Refusal, Refused
 from zhero._model.schema.schedule_records import TAG_OPTION, ScheduleRecord
-from zhero._model.schema.scheduled_runs import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, ScheduledRun
+from zhero._model.schema.schedules import EXTRA_RUN_HEADER, SCHEDULED_RUN_HEADER, ScheduledRun
 from zhero._model.schema.values import JobState, Run
 from zhero._model.views.refusals import error_from_refusal
 from zhero._runtime.channel import Channel, channel_of

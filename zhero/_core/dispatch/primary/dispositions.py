@@ -15,33 +15,42 @@ from functools import partial
 
 from zhero._model.rules.codec import Codec
 from zhero._model.rules.search import is_suspension
-from zhero._model.rules.validation import is_valid_progress
-from zhero._model.schema.continuations import fresh_start_in
-from zhero._model.schema.entries import Adopted, Delivered, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
+from zhero._model.rules.validation import is_valid_header, is_valid_progress
+from zhero._model.schema.continuations import FreshStart, fresh_start_in, with_continuation
+from zhero._model.schema.definitions import parse_definition
+from zhero._model.schema.entries import (
+    Adopted,
+    Delivered,
+    Done,
+    MarkedFailed,
+    Moved,
+    Orphaned,
+    Replaced,
+    RetryAt,
+    Unassigned,
+)
 from zhero._model.schema.events import JobRetried, JobStarted, ReportIgnored
 from zhero._model.schema.ids import JobId
-from zhero._model.schema.limits import DURATION_MAX_MS
+from zhero._model.schema.limits import CONTINUE_MAX_BYTES, DURATION_MAX_MS
 from zhero._model.schema.members import Incarnation
 from zhero._model.schema.messages import ReportsAcked
 from zhero._model.schema.parcels import ParcelAction
-from zhero._model.schema.records import InterruptedRun, Interruption, JobRecord
+from zhero._model.schema.records import Chunk, InterruptedRun, Interruption, JobRecord
 from zhero._model.schema.stored_output import split_output, with_output
 from zhero._model.schema.timestamps import deadline_after
-from zhero._model.schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
+from zhero._model.schema.values import EXPIRED, Disposition, Header, JobState, Outcome, RunReport, Status
 
 from ...effects.buffer import EffectBuffer
 from ...membership.member_list import MemberList
 from ...replication.log import ShardLog
 from ...shard.apply.mail import is_woken_by
 from ...shard.shard import Shard
-from ..failure_handlers import append_final
-from ..kept_output import within_max_bytes
+from ...shard.snapshot import export_jobs
+from ..failure_handlers import append_final, within_max_bytes
 from ..occurrences import drop_superseded, is_superseded
-from ..remains import append_with, pack_leftovers
+from ..remains import append_with, pack_leftovers, replace_job
 from ..waiters import Waiters
-from ..workflows.step_results import entry_for_success
-from .fresh_starts import start_afresh
-from .held_jobs import hold_if_awaiting_primary
+from ..workflows.step_values import entry_for_success
 from .limit_pauses import LimitPauses
 from .unique import supersede_older
 
@@ -269,3 +278,56 @@ def _has_run(report: RunReport) -> bool:
         return report.outcome != EXPIRED
     is_given_up = report.outcome.status in (Status.SKIPPED, Status.CANCELLED)
     return not (is_given_up or report.disposition is Disposition.CANCELLED)
+
+
+# --- fresh starts -----------------------------------------------------------------------------------------------------
+# The primary's part of `Continue`: a job whose run has ended gets new arguments and loses its checkpoint.
+
+
+def start_afresh(
+    log: ShardLog, record: JobRecord, request: FreshStart, codec: Codec, members: MemberList, now_ms: int
+) -> None:
+    """Queue a delayed job with the arguments that its last run has asked for. An invalid request changes nothing."""
+    header = _next_header(record.header, request)
+    if record.header.step is None and len(request.params) <= CONTINUE_MAX_BYTES and is_valid_header(header):
+        used = codec.mail.use_of(record).used if record.mailbox.size else ()
+        may_lose = bool(record.mailbox.size) and members.may_be_partitioned()
+        replace_job(log, Replaced(record.job, request.params, header=header), used, now_ms, may_lose=may_lose)
+        log.shard.jobs.mark_due_again(record.job, now_ms)
+
+
+def _next_header(header: Header, request: FreshStart) -> Header:
+    definition = header.definition
+    if request.definition:
+        # The new arguments suit the code that has chosen them. The earlier names belong to the job's own task name.
+        renamed_from = parse_definition(definition).renamed_from
+        definition = parse_definition(request.definition)._replace(renamed_from=renamed_from).text
+    carried = with_continuation(header.carried, request.continuation)
+    # The job has started in time, so its deadline no longer applies.
+    return replace(header, carried=carried, definition=definition, expires_ms=0, due_after_ms=0)
+
+
+# --- held jobs --------------------------------------------------------------------------------------------------------
+# Log entries that store held jobs. `failover/hold_rules.py` decides when a hold starts and ends.
+
+
+def store_held(log: ShardLog, chunks: list[Chunk]) -> None:
+    """Replace the jobs of a local shard with the held jobs in `chunks`."""
+    for chunk in chunks:
+        if held := {record.job for record in chunk.records if record.state is JobState.HELD}:
+            log.append(Moved(sorted(held)))
+            log.amend(chunk.filtered(held.__contains__, ()))
+
+
+def update_held(log: ShardLog, records: list[JobRecord]) -> None:
+    """Store changed copies of the records of held jobs."""
+    changed = {record.job: record for record in records}
+    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
+    store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
+
+
+def hold_if_awaiting_primary(log: ShardLog, job: JobId) -> None:
+    """Hold the retry of an at-most-once job that was assigned at a takeover. Its former primary may start it too."""
+    record = log.shard.jobs.record_of(job)
+    if record.target is not None and record.header.scope == "any":
+        update_held(log, [replace(record, state=JobState.HELD)])

@@ -16,14 +16,14 @@ from zhero._model.schema.records import FinishedBatch, FinishedJob, InterruptedR
 from zhero._model.schema.values import Header, Outcome, Status
 
 from ...effects.buffer import EffectBuffer
-from ...membership.fates import fate_of
+from ...membership.departures import fate_of
 from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...shard.shard import Shard
 from ..occurrences import drop_old_failed_runs
 from ..schedules.scheduler import Scheduler
 from ..waiters import Waiters
-from ..workflows.step_results import could_not_start, is_not_kept
+from ..workflows.step_values import could_not_start, is_not_kept
 from .fanout import FanOut
 
 

@@ -15,8 +15,8 @@ from zhero._model.schema.events import TaskPaused
 from zhero._model.schema.payloads import NO_PARAMS
 from zhero._model.schema.records import Chunk, JobRecord
 from zhero._model.schema.selectors import rule_key, selector_of
+from zhero._model.schema.timestamps import Version
 from zhero._model.schema.values import Pause
-from zhero._model.schema.versions import Version
 
 from ...effects.buffer import EffectBuffer
 from ...effects.time import Time

@@ -18,7 +18,7 @@ from zhero._model.schema.members import Incarnation, MemberState, ShardSummary
 from zhero._model.schema.records import JobRecord
 from zhero._model.schema.values import WorkKey
 
-from ...effects.pending_work import PendingWork
+from ...effects.buffer import PendingWork
 from ...membership.member_list import DepartedMember, Member, MemberList, SlotPool
 from ...replication.log import LocalShards, summarize
 from ...replication.roles import Role

@@ -17,9 +17,8 @@ from ...membership.member_list import MemberList
 from ...replication.backup import Replicas
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
-from .fences import Fences
-from .held_items import SlotBudget
-from .rejected import RejectedJobs
+from .flow_control import SlotBudget
+from .refusals import Fences, RejectedJobs
 from .reports import ReportSender
 from .start_gate import StartGate
 

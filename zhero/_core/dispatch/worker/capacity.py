@@ -13,8 +13,7 @@ from ...effects.buffer import EffectBuffer
 from ...membership.member_list import MemberList, SlotPool
 from ...replication.readiness import Readiness
 from .assignments import Assignment, Assignments
-from .flow_control import FlowControl
-from .held_items import HeldItems
+from .flow_control import FlowControl, HeldItems
 
 
 class Capacity:

@@ -13,9 +13,8 @@ from ..shard_moves import ShardMoves
 from .acceptance import Acceptance
 from .assignments import Assignments
 from .capacity import Capacity
-from .fences import Fences
 from .primary_changes import PrimaryChanges
-from .rejected import RejectedJobs
+from .refusals import Fences, RejectedJobs
 from .reports import ReportSender
 from .runs import Runs
 from .start_gate import StartGate

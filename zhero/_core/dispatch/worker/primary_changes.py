@@ -24,8 +24,7 @@ from ...replication.readiness import Readiness
 from ..shard_moves import ShardMoves
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
-from .fences import Fences
-from .rejected import RejectedJobs
+from .refusals import Fences, RejectedJobs
 from .reports import ReportSender
 from .runs import Runs
 

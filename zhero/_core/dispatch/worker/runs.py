@@ -14,8 +14,7 @@ from ...replication.log import LocalShards, ShardLog
 from ...replication.readiness import Readiness
 from .assignments import Assignment, Assignments
 from .capacity import Capacity
-from .fences import Fences
-from .rejected import RejectedJobs
+from .refusals import Fences, RejectedJobs
 from .reports import ReportSender
 from .start_gate import StartGate
 

@@ -48,8 +48,7 @@ from ..failure_handlers import append_final
 from ..remains import discard_failed_job
 from ..waiters import Waiters
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
-from .step_inputs import InputTooLarge, StepInputs, describe_failure
-from .step_results import could_not_start, is_not_kept, not_kept, unusable
+from .step_values import InputTooLarge, StepInputs, could_not_start, describe_failure, is_not_kept, not_kept, unusable
 
 STEPS_PER_ITERATION = 200
 """Maximum number of workflow steps that are started or cleaned up in one iteration of the event loop."""

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from zhero._model.rules.erasures import Erasures
 from zhero._model.schema.effects import Effect
+from zhero._model.schema.health import loss_of_damaged_journal
 from zhero._model.schema.journal import DiskFault, DiskUsage, JournalContents
-from zhero._model.schema.losses import loss_of_damaged_journal
 from zhero._model.schema.waits import Blocker
 
 from ...replication.roles import Role

@@ -6,7 +6,7 @@ from functools import partial
 from zhero._model.schema.effects import Effect
 from zhero._model.schema.history import HistoryHooks
 
-from ...membership.fates import fate_of
+from ...membership.departures import fate_of
 from ..components import Components
 from ..rounds import Rounds
 

@@ -6,7 +6,7 @@ from typing import Protocol
 from zhero._model.schema.entries import Put
 from zhero._model.schema.ids import JobId
 from zhero._model.schema.records import Chunk
-from zhero._model.schema.versions import Version
+from zhero._model.schema.timestamps import Version
 
 from ..endings import Endings
 from ..queue import JobQueue, QueuedShard

@@ -25,7 +25,7 @@ from zhero._model.schema.records import (
     Interruption,
     JobRecord,
 )
-from zhero._model.schema.scheduled_runs import scheduled_run_of
+from zhero._model.schema.schedules import scheduled_run_of
 from zhero._model.schema.values import JobState, Outcome, Status
 from zhero._model.schema.workflows import PROVISIONAL
 

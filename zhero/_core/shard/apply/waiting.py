@@ -5,10 +5,10 @@ from itertools import groupby
 from zhero._model.schema.entries import Due, Erased, FailedJobRemoved, HoldEnded, Replaced, Revived
 from zhero._model.schema.ids import NO_JOB
 from zhero._model.schema.records import JobRecord
+from zhero._model.schema.timestamps import NO_VERSION
 from zhero._model.schema.values import JobState
-from zhero._model.schema.versions import NO_VERSION
 
-from ..custom_ids import can_free_id
+from ..other_ids import can_free_id
 from .inserts import close_batch, queued_state
 from .mail import clear_mailbox
 from .parts import ShardParts

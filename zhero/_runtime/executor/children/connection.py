@@ -12,8 +12,8 @@ from zhero._model.codec.encodings import WireError
 from zhero._model.codec.values import encode
 from zhero._model.schema.requests import AwaitResult, Call
 from zhero._model.schema.values import Failure, Progress, Status
-from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.blocking import running_loop
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.errors import InterruptReason, NotRunning
 from zhero._system.os.processes import describe_exit
 

@@ -30,8 +30,7 @@ from typing import Literal, NoReturn
 
 from zhero._system.errors import ConfigError
 from zhero._system.os import interrupts, processes, signals
-from zhero._system.os.fork_safety import find_obstacle, open_descriptors
-from zhero._system.os.forks import signal_at_parent_exit
+from zhero._system.os.forks import find_obstacle, open_descriptors, signal_at_parent_exit
 from zhero._system.os.processes import kill_group, kill_own_tree
 
 from .job_loop import Connect, run_jobs

@@ -5,8 +5,8 @@ import os
 import threading
 from functools import partial
 
-from zhero._system.concurrency.background import call_on_loop
 from zhero._system.concurrency.blocking import in_thread
+from zhero._system.concurrency.loops import call_on_loop
 from zhero._system.os import processes
 
 from .launcher import ChildProcess, start_interpreter, working_directory

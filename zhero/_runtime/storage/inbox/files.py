@@ -17,8 +17,7 @@ from typing import NamedTuple
 from zhero._model.schema.ids import JobId, format_job_id
 from zhero._model.schema.requests import Enqueue
 from zhero._model.schema.values import TaskSpec
-from zhero._system.os.files import private_opener, remove, replace, sync_directory, sync_file
-from zhero._system.os.permissions import has_other_owner
+from zhero._system.os.files import has_other_owner, private_opener, remove, replace, sync_directory, sync_file
 
 from ...discovery.files import make_private_directory
 from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders

@@ -14,13 +14,12 @@ from zhero._model.rules.tags import is_tagged
 from zhero._system.concurrency.blocking import in_thread
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import NotRunning
+from zhero._system.os.files import ALL_USERS_WRITE, is_open_to
 from zhero._system.os.locks import open_directory_lock, try_lock
-from zhero._system.os.permissions import ALL_USERS_WRITE, is_open_to
 
 from ...discovery.files import privacy_command
 from .files import Inbox, InboxEntry
-from .relay import RETRY_INTERVAL_S, Relay, Settlement, Submit, is_batch_full
-from .replacements import Holds, Specs, StoredCall, find_replaced
+from .relay import RETRY_INTERVAL_S, Holds, Relay, Settlement, Specs, StoredCall, Submit, find_replaced, is_batch_full
 
 FIRST_SCAN_INTERVAL_S = 0.25
 SCAN_INTERVAL_S = 4.0

@@ -22,13 +22,20 @@ from pathlib import Path
 
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import DataDirInvalid, DataDirLocked
-from zhero._system.os.files import CAN_RENAME_OPEN_FILE, private_opener, sync_directory
+from zhero._system.os.files import (
+    ALL_USERS_WRITE,
+    CAN_RENAME_OPEN_FILE,
+    close_to_others,
+    is_open_to,
+    private_opener,
+    sync_directory,
+    user_id,
+)
 from zhero._system.os.identity import boot_id, lasting_directory_id, namespace
 from zhero._system.os.locks import open_lock_file, try_lock
-from zhero._system.os.permissions import ALL_USERS_WRITE, close_to_others, is_open_to, user_id
 
 from ...discovery.files import make_private_directory, privacy_command, write_atomically, write_new
-from ...discovery.mounts import is_host_share
+from ...discovery.surroundings import is_host_share
 
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"

@@ -202,7 +202,7 @@ def test_workflow_fails_before_its_failed_jobs_fill_the_node_and_can_be_retried(
 
 
 def test_results_that_cannot_fit_into_a_list_are_not_accumulated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero._core.dispatch.workflows.step_results.PAYLOAD_MAX_BYTES", 2_000_000)
+    monkeypatch.setattr("zhero._core.dispatch.workflows.step_values.PAYLOAD_MAX_BYTES", 2_000_000)
     cluster = start_cluster("a", limits=Limits(payload_max_bytes=1_000_000))
     flow = enqueue_map(cluster, 400, step(3, 2, inputs=(StepInput("xs", (2,)),)))
     assert peak_bytes_until_finished(cluster, flow) < 3_000_000

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster
-from zhero._core.dispatch.schedules.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
+from zhero._core.dispatch.schedules.cron_scheduler import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
 from zhero._model.schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from zhero._model.schema.ids import occurrence_id
 from zhero._model.schema.payloads import NO_PARAMS

@@ -10,8 +10,8 @@ from tests.support.engine_cluster import form_cluster, owner_of
 from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.seeds import variants
 from zhero._core.dispatch.workflows.runner import STEPS_PER_ITERATION
+from zhero._model.codec.for_engine import VALUES
 from zhero._model.codec.records import packer
-from zhero._model.codec.splicing import VALUES
 from zhero._model.codec.values import decode, encode
 from zhero._model.schema.ids import NO_JOB, step_id
 from zhero._model.schema.limits import FRAME_MAX_BYTES

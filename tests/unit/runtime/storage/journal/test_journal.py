@@ -57,6 +57,7 @@ from zhero._model.schema.entries import (
     ScheduleSet,
     TransferStarted,
 )
+from zhero._model.schema.health import ShardLoss
 from zhero._model.schema.ids import JobId, NodeId
 from zhero._model.schema.journal import (
     AppendToSegment,
@@ -68,7 +69,6 @@ from zhero._model.schema.journal import (
     StoreOverrides,
 )
 from zhero._model.schema.limits import Limits
-from zhero._model.schema.losses import ShardLoss
 from zhero._model.schema.members import Incarnation, ShardId
 from zhero._model.schema.overrides import LimitOverride
 from zhero._model.schema.records import Chunk

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.journal_files import JournaledPrimary, opened, put
-from zhero._runtime.storage.journal.scripts import SCRIPT_MAX_BYTES, STATEMENT_MAX_BYTES, as_script
+from zhero._runtime.storage.journal.database import SCRIPT_MAX_BYTES, STATEMENT_MAX_BYTES, as_script
 
 INSERT = "INSERT INTO items VALUES (*)"
 
