@@ -1,6 +1,6 @@
 """Generate tables and keyword lists from the declarations in the code: `python -m tests.reference_tables`.
 
-A table in `docs/reference/` is between the comments `<!-- generated: NAME -->` and `<!-- end -->`. A list of keywords
+A table in `docs/` is between the comments `<!-- generated: NAME -->` and `<!-- end -->`. A list of keywords
 in the source, which editors and type checkers need spelled out, is between `# generated: NAME` and `# end`. Both are
 committed, and `test_docs.py` fails if one is outdated.
 """
@@ -12,7 +12,6 @@ import ast
 import asyncio
 import inspect
 import re
-import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -21,7 +20,8 @@ from typing import get_args, get_type_hints
 from unittest.mock import patch
 
 import zhero
-from tests.support.docstrings import attributes_of, definition_of, exports_of, source_of
+from tests.api_reference import docstrings, public_names
+from tests.support.docstrings import attributes_of, source_of
 from zhero._api.tasks.batch_options import REFUSED_OPTIONS
 from zhero._api.tasks.job_options import JOB_OPTION_NAMES
 from zhero._api.tasks.task import OPTIONS
@@ -34,7 +34,7 @@ from zhero._runtime.settings.settings import SETTINGS
 from zhero._system.integrations import LOWEST_VERSIONS
 from zhero.testing import TestNode
 
-REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
+DOCS = Path(__file__).parents[1] / "docs"
 MODULES_WITH_KEYWORDS = (
     "zhero._api.tasks.decorator",
     "zhero._api.tasks.batch",
@@ -43,6 +43,7 @@ MODULES_WITH_KEYWORDS = (
 )
 GENERATED_KEYWORDS = re.compile(r"^(( +)# generated: ([\w ]+)\n).*?^( +# end)$", re.DOTALL | re.MULTILINE)
 GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+FILTERS = ("--queue", "--tag", "--param")
 
 # These defaults are computed when a task or a node is created, so their declarations have only a placeholder.
 COMPUTED_OPTION_DEFAULTS = {
@@ -55,40 +56,15 @@ COMPUTED_SETTING_DEFAULTS = {
     "tasks": "none; `tasks` for `zhero run`",
     "cluster": "[derived from the project](#the-cluster-name)",
     "data_dir": "`auto`; `none` in tests",
-    "durable_disk": "[depends on `join`](journal.md#durable-disks)",
-    "max_bytes": "1 GiB, or [less under a memory limit](large-payloads.md#memory)",
+    "durable_disk": "true with a journal and without `join`",
+    "max_bytes": "1 GiB, or [less under a memory limit](../production/scaling.md)",
     "history_bytes": "256 MiB, or a quarter of a smaller volume",
+    "nodes_per_host": '`"unlimited"`',
+    "solo_after": "`5`; `30` with `join`",
+    "drain_timeout": "`25`; `1` under a development server",
+    "durability": '`"auto"`; `"process"` in tests and development servers',
     "runtime_dir": "a private directory",
     "secret": "generated",
-}
-
-PUBLIC_MODULES = (
-    "zhero",
-    "zhero.testing",
-    "zhero.web",
-    "zhero.celery",
-    "zhero.django",
-    "zhero.fastapi",
-    "zhero.flask",
-    "zhero.sqlalchemy",
-    "zhero.sentry",
-    "zhero.opentelemetry",
-)
-# A public name belongs to the first section that lists a prefix of the module in which the name is defined.
-API_SECTIONS = {
-    "Nodes and clients": ("_api.node", "_api.client", "_api.hub", "_api.hosting", "_api.replay_check", "testing"),
-    "Tasks and jobs": ("_api.tasks", "_api.steps", "_api.streams", "_runtime.executor", "_system.units"),
-    "Exceptions": ("_system.errors",),
-    "Events": ("_model.views.events",),
-    "Job and cluster information": ("_model", "_api.queries", "_runtime.history"),
-    "Dashboard and integrations": ("",),
-}
-# These sections list their names without summaries, which would only repeat another page or the name itself.
-API_INTRODUCTIONS = {
-    "Exceptions": "[Errors](errors.md) explains the exceptions of calls and of startup.\n"
-    "[Retries](../guides/retries.md#choosing-which-errors-to-retry) explains those that a task raises.",
-    "Events": "[Events](events.md) lists the kinds and attributes of these classes.",
-    "Job and cluster information": "Queries such as `node.job`, `node.history` and `node.status` return these objects.",
 }
 
 
@@ -161,12 +137,11 @@ def events() -> str:
     parts: list[str] = []
     for event in (zhero.JobEvent, zhero.TaskEvent, zhero.MemberEvent, zhero.NodeEvent):
         docstring = inspect.getdoc(event) or ""
-        attributes = [(code(name), text) for name, text in descriptions_in(event).items() if name != "kind"]
+        attributes = [name for name in descriptions_in(event) if name != "kind"]
         parts += [
             f"## `{event.__name__}`",
-            docstring.partition("\n\nAttributes:")[0],
+            f"{docstring.partition('\n\nAttributes:')[0]} Attributes: {code(*attributes)}.",
             table(("kind", "meaning"), event_kinds(docstring, get_args(get_type_hints(event)["kind"]))),
-            table(("attribute", "meaning"), attributes),
         ]
     return "\n\n".join(parts)
 
@@ -214,8 +189,12 @@ def commands() -> str:
         own = [spelling for spelling, text in arguments[name] if (spelling, text) not in common]
         flags = [spelling for spelling in own if spelling.startswith("-")]
         usage = " ".join([name, *(spelling for spelling in own if spelling not in flags)])
-        rows.append((code(usage), parser.description or "", code(*flags)))
-    shared = f"The commands that connect to a cluster also accept {code(*(spelling for spelling, _ in common))}."
+        options = code(*flags)
+        if {*FILTERS} <= {*flags}:
+            options = ", ".join(filter(None, ["filters", code(*(flag for flag in flags if flag not in FILTERS))]))
+        rows.append((code(usage), parser.description or "", options))
+    shared = f"The filters are {code(*FILTERS)}. "
+    shared += f"The commands that connect to a cluster also accept {code(*(spelling for spelling, _ in common))}."
     return f"{table(('command', 'purpose', 'options'), rows)}\n\n{shared}"
 
 
@@ -227,32 +206,6 @@ def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
         name = str(action.metavar or action.dest.upper())
         positional = name if action.required else f"[{name}]"
         yield action.option_strings[-1] if action.option_strings else positional, action.help or ""
-
-
-def public_names() -> str:
-    rows: dict[str, list[tuple[str, str]]] = {heading: [] for heading in API_SECTIONS}
-    for module in PUBLIC_MODULES:
-        for name in sorted(set(exports_of(module)) - {"__version__"}):
-            origin, docstring = definition_of(module, name)
-            assert docstring, f"{module}.{name} has no docstring"
-            heading = next(key for key in API_SECTIONS if origin.removeprefix("zhero.").startswith(API_SECTIONS[key]))
-            first_sentence = re.split(r"(?<=\.) (?=[A-Z`])", docstring.partition("\n")[0])[0]
-            rows[heading].append((code(f"{module}.{name}"), first_sentence))
-    parts: list[str] = []
-    for heading, names in rows.items():
-        if heading in API_INTRODUCTIONS:
-            listed = textwrap.fill(", ".join(name for name, _ in names), 120)
-            parts += [f"## {heading}", API_INTRODUCTIONS[heading], listed]
-        else:
-            parts += [f"## {heading}", table(("name", "summary"), names)]
-    return "\n\n".join(parts)
-
-
-def docstrings() -> str:
-    """Return the directives that mkdocstrings replaces by the full docstrings when it builds the site."""
-    # The directive for a whole submodule would also show the constants that are not in its `__all__`.
-    names = [f"{module}.{name}" for module in PUBLIC_MODULES if module != "zhero" for name in exports_of(module)]
-    return "\n".join(f"::: {name}" for name in ("zhero", *names))
 
 
 def dashboard_routes() -> set[tuple[str, str]]:
@@ -310,7 +263,7 @@ def with_keywords(text: str) -> str:
 
 def outdated_pages() -> Iterator[tuple[Path, str]]:
     """Yield each page or module whose generated parts differ from the code, with the text that it should have."""
-    for file in (*map(source_of, MODULES_WITH_KEYWORDS), *sorted(REFERENCE.glob("*.md"))):
+    for file in (*map(source_of, MODULES_WITH_KEYWORDS), *sorted(DOCS.rglob("*.md"))):
         text = file.read_text(encoding="utf-8")
         current = with_tables(text) if file.suffix == ".md" else with_keywords(text)
         if current != text:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import zhero
-from tests.reference_tables import PUBLIC_MODULES
+from tests.api_reference import PUBLIC_MODULES
 from tests.support.docstrings import definition_of as find_definition
 from tests.support.docstrings import exports_of, source_of
 from tests.support.seeds import variants

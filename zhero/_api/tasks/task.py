@@ -83,36 +83,31 @@ class Task(TaskBase):
     name: Annotated[str, Option(parsers.name, TaskSpec)]
     """The name under which jobs are enqueued. It must be unique among a node's tasks."""
     description: Annotated[str, Option(parsers.text, ParsedOptions)]
-    """Text shown in the dashboard and the command line. Defaults to the first line of the docstring."""
+    """Text shown in the dashboard and the command line."""
     scope: Annotated[Scope, Option(parsers.one_of(*get_args(Scope)), TaskSpec)] = "any"
     """With "any", each job runs on one node. With "all", each job is broadcast to every node."""
     frequency: Annotated[Duration, Option(times.frequency_ms, TaskSpec, "frequency_ms")] = 0
-    """The period of a periodic task, such as "5m". 0 means not periodic. Only dict and class tasks accept another
-    number, which means milliseconds."""
+    """The period of a periodic task, such as "5m"."""
     fixed_rate: Annotated[bool, Option(parsers.flag, TaskSpec)] = False
-    """Whether the period is measured from one due time to the next. By default it is measured from the end of the
-    previous run."""
+    """Whether the period counts from the previous due time, and not from the end of the previous run."""
     run_on_start: Annotated[bool, Option(parsers.flag, TaskSpec)] = False
-    """Whether the first periodic run is due immediately instead of after one period. With `cron`, that run is the one
-    for the most recent matching time. A schedule that a journal has kept is not started again."""
+    """Whether the first periodic run is due immediately. With `cron`, it is the run for the latest matching time."""
     cron: Annotated[str | None, Option(parsers.cron_expression)] = None
-    """A cron expression (minute, hour, day of month, month, day of week), such as "0 9 * * mon-fri", or a shortcut such
-    as "@daily"."""
+    """A cron expression, such as "0 9 * * mon-fri" or "@daily"."""
     tz: Annotated[str | tzinfo, Option(parse_zone)] = "UTC"
     """The time zone of `cron`, as a name or a `ZoneInfo`."""
     jitter: Annotated[Duration, Option(times.duration_ms, TaskSpec, "jitter_ms")] = 0
-    """The maximum extra delay of each cron run, so that runs do not all start at the same time."""
+    """The maximum extra delay of each cron run."""
     max_late: Annotated[Duration | None, Option(parsers.max_late_ms, TaskSpec, "max_late_ms")] = None
-    """The maximum time by which a cron run may start late. A run that would start later is skipped. With None, there is
-    no maximum, and the most recent missed run always starts."""
+    """How late a cron run may start. A later run is skipped."""
     announce: Annotated[bool, Option(parsers.flag, TaskSpec)] = True
     """Whether to log the start and the end of each job. Errors are always logged."""
     timeout: Annotated[Duration | None, Option(parsers.timeout_ms, ParsedOptions, "timeout_ms")] = None
-    """The time limit of one run, or None for no limit."""
+    """The time limit of one run."""
     retries: Annotated[int, Option(parsers.retries, ParsedOptions)] = 0
     """How many times a failed job is run again."""
     backoff: Annotated[Duration | Backoff | None, Option(parsers.backoff, ParsedOptions)] = None
-    """The delay before the first retry, or a `Backoff` for full control."""
+    """The delay before the first retry, or a `Backoff`."""
     retry_on: Annotated[
         type[Exception] | tuple[type[Exception], ...] | None, Option(parsers.retry_on, ParsedOptions)
     ] = None
@@ -123,12 +118,11 @@ class Task(TaskBase):
     priority: Annotated[int, Option(parsers.priority, TaskSpec)] = 0
     """An integer from -100 to 100. Jobs with a higher priority run first."""
     backups: Annotated[int | None, Option(parsers.backups, TaskSpec)] = None
-    """How many other nodes (0 to 2) must store a replica of a job before the job may start. With None, the `backups`
-    setting of the node that receives the job applies."""
+    """How many other nodes (0 to 2) must store a job before it may start. By default, the node's setting applies."""
     max_running: Annotated[int | None, Option(parse_running)] = None
-    """Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no limit."""
+    """Concurrency limit: how many jobs of this task may run at once in the cluster."""
     rate: Annotated[str | None, Option(validate_rate)] = None
-    """Rate limit: how many jobs may start per interval in the whole cluster, such as "100/min". None means no limit."""
+    """Rate limit: how many jobs may start per interval in the cluster, such as "100/min"."""
     in_order: Annotated[bool, Option(parsers.flag)] = False
     """Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later ones."""
     limits: Annotated[Collection[Limit], Option(parse_shared_limits)] = ()
@@ -137,15 +131,14 @@ class Task(TaskBase):
     """With "at_least_once", a job whose node dies runs again on another node. With "at_most_once", a job that may have
     started never runs again, so it can be lost."""
     executor: Annotated[Executor, Option(parsers.one_of(*get_args(Executor)), ParsedOptions)] = "auto"
-    """Where the function runs: "async" (on the event loop), "thread" or "process". "auto" means "async" for coroutine
-    functions and "thread" for other functions."""
+    """Where the function runs: "async", "thread" or "process". "auto" means "async" for a coroutine function, and
+    otherwise "thread"."""
     grace: Annotated[Duration, Option(times.duration_ms, ChildOptions, "grace_ms")] = 5
     """The time that a job in a child process gets to stop after `Interrupted`, before the process is killed."""
     jobs_per_child: Annotated[int | None, Option(parsers.job_count, ChildOptions, "jobs")] = None
-    """The number of this task's jobs after which a child process is replaced. None means no limit."""
+    """The number of this task's jobs after which a child process is replaced."""
     child_memory: Annotated[int | str | None, Option(parsers.memory_bytes, ChildOptions, "memory_bytes")] = None
-    """The resident memory above which a child process is replaced after a job of this task, in bytes or as a size such
-    as "1GiB". None means no limit."""
+    """The resident memory, such as "1GiB", above which a child process is replaced after a job of this task."""
     factory: Annotated[Callable[[str], Task] | None, Option(parsers.factory, ParsedOptions)] = None
     """For a task that is created at run time, a function that a child process calls with the task's name to get the
     task. It can be a `functools.partial` with string arguments."""
@@ -161,23 +154,18 @@ class Task(TaskBase):
     sensitive: Annotated[Collection[str], Option(parsers.parameter_names, TaskSpec)] = ()
     """Names of parameters whose values are redacted from job lists, failed jobs, logs, events and errors."""
     middleware: Annotated[Iterable[MiddlewareLike], Option(parse_middleware, ParsedOptions)] = ()
-    """Middleware that wraps each enqueue call and each run of this task. The node's middleware wraps the task's
-    middleware. See `zhero.Middleware`."""
+    """Middleware that wraps each enqueue call and each run, inside the node's middleware."""
     version: Annotated[int, Option(parsers.version, TaskSpec)] = 0
-    """The version number of this task definition. If nodes define the task with different versions, as during a rolling
-    deploy, the cluster uses the definition with the highest version."""
+    """If nodes define the task differently, as during a rolling deploy, the highest version applies."""
     queue: Annotated[str, Option(parsers.queue, TaskSpec)] = DEFAULT_QUEUE
-    """The name of the queue of the task's jobs. A node's `queues` setting gives each queue its own slots."""
+    """The name of the queue of the task's jobs."""
     expires: Annotated[Duration | None, Option(parsers.expires_ms, TaskSpec, "expires_ms")] = None
-    """How long after a job has become due it may still start. After that, it finishes as `JobExpired`. None means no
-    limit."""
+    """How long after a job has become due it may still start."""
     on_failure: Annotated[Task | None, Option(parsers.failure_task, ParsedOptions)] = None
     """A task that is enqueued whenever a job of this task has failed for good. It can have the parameters `job_id`,
     `task`, `arguments`, `error` and `traceback`."""
     unique: Annotated[bool | str | Collection[str] | Unique | None, Option(parse_unique, TaskSpec)] = None
-    """Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a parameter
-    name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the existing job. Pass a
-    `Unique` for other behavior."""
+    """Which jobs are duplicates: True to compare all arguments, the names of those to compare, or a `Unique`."""
     renamed_from: Annotated[str | Collection[str], Option(parsers.earlier_names, ParsedOptions)] = ()
     """The task's earlier name, or a list of them. The task also runs the jobs that have these names."""
 

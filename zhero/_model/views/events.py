@@ -81,22 +81,16 @@ NodeEventKind = Literal[
 class MemberEvent:
     """An event about another member of the cluster.
 
-    Only an "owner_changed" event can be about this node itself.
-
     Attributes:
         kind: The type of event.
 
-            - "joined": The member joined the cluster.
-            - "left": The member left the cluster gracefully.
-            - "suspected": The member's heartbeats stopped.
-            - "refuted": The suspected member proved to be alive.
+            - "joined", "left": The member joined, or left gracefully.
+            - "suspected", "refuted": Its heartbeats stopped, or it then proved to be alive.
             - "died": The member was declared dead.
-            - "lagging": The member's event loop is delayed.
-            - "recovered": The member's event loop is no longer delayed.
-            - "unresponsive": The member sends heartbeats but answers no requests.
-            - "responsive": The member answers requests again.
+            - "lagging", "recovered": A delay of its event loop began or ended.
+            - "unresponsive", "responsive": It sends heartbeats but answers no requests, or answers again.
             - "outdated": A node was refused because its zhero version is too old. `detail` is that version.
-            - "owner_changed": The member became the owner, which manages the delayed queue.
+            - "owner_changed": The member, which can be this node, became the owner.
         name: The member's name.
         id: The member's node id, as 32 hexadecimal digits. Without a journal, it changes at each start.
         endpoint: The member's network address.
@@ -120,12 +114,12 @@ class JobEvent:
 
             - "queued": The job was accepted.
             - "started": A run of the job began.
-            - "merged": A duplicate of this job was enqueued, and the `unique` option merged it into this job.
+            - "merged": `unique` merged a duplicate into this job.
             - "retried": A run failed, and the job will run again.
-            - "snoozed": The job postponed itself by raising `Snooze`, and will run again.
+            - "snoozed": The job raised `Snooze`, and will run again.
             - "interrupted": The job's node stopped or died, and the job will run again.
             - "suspended": The job sleeps or waits for a message, and will run again.
-            - Any other value is the final status of a finished job, such as "succeeded" or "failed".
+            - The job finished with this status.
         id: The id that the application gave the job, or else 32 hexadecimal digits.
         name: The name of the job's task.
         attempt: The number of the run, or 0 if the job has not started.
@@ -172,24 +166,19 @@ class NodeEvent:
         kind: The type of event.
 
             - "joined": The node became a member of the cluster.
-            - "paused": The node's process stalled. The node starts no jobs until its membership is confirmed.
-            - "confirmed": The other members confirmed that the node is still a member. The node starts jobs again.
+            - "paused", "confirmed": After a stall, the node starts no jobs until its membership is confirmed.
             - "not_ready": The node has not been allowed to start its jobs for a second. `detail` gives the reason.
-            - "majority_lost": The node cannot reach a majority of the members, so it neither starts nor accepts jobs.
-            - "majority_found": The node can reach a majority of the members again.
+            - "majority_lost", "majority_found": Without a majority, the node neither starts nor accepts jobs.
             - "reborn": The node is rejoining the cluster, because other members had declared it dead.
             - "identity_taken": Another process uses this node's id, so this node stops.
             - "took_over": The node took over the jobs of a member that died or left.
-            - "doubtful": The node holds jobs that may already have run on another node. The jobs wait until their
-              newer state returns, or until an operator retries or discards them.
+            - "doubtful": The node holds jobs that may already have run on another node.
             - "shard_lost": A member died, and no live member has a replica of its jobs. Only one node gets this event.
             - "shard_awaits_journal": Like "shard_lost", but the jobs are on a durable disk and are expected to return.
             - "degraded": The number of under-replicated jobs changed.
             - "recovered": The node restored jobs from its journal.
-            - "disk_full": The journal's disk is full, so new jobs are refused.
-            - "disk_has_room": The journal's disk has free space again.
-            - "disk_failed": A write to the journal has failed. The node refuses jobs until its disk works again.
-            - "disk_repaired": The node has written its journal again, and accepts jobs.
+            - "disk_full", "disk_has_room": While the journal's disk is full, the node refuses jobs.
+            - "disk_failed", "disk_repaired": While writes to the journal fail, the node refuses jobs.
         detail: Additional information, as text.
         jobs: The number of jobs, if the event concerns jobs and their number is known. For "degraded", 0 means that all
             jobs are fully replicated again.

@@ -90,16 +90,13 @@ class Settings:
     port_count: int = _setting(
         fields.integer(2, 2_000),
         PORT_COUNT,
-        about="The size of the port range that begins at the port in `bind`. Nodes on one host that have the same "
-        "`bind` take two ports each from this range.",
+        about="The size of the port range that begins at `bind`. Each node on the host takes two ports from it.",
     )
-    cluster: str = _setting(
-        fields.CLUSTER, about="The name of the cluster. Nodes with the same cluster name work together."
-    )
+    cluster: str = _setting(fields.CLUSTER, about="Nodes with the same cluster name work together.")
     workers: int = _setting(
         fields.integer(0, WORKERS_MAX),
         8,
-        about="The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.",
+        about="How many jobs this node runs concurrently. With 0, it runs none.",
     )
     queues: Mapping[str, int] = _setting(
         fields.QUEUES,
@@ -109,9 +106,8 @@ class Settings:
     )
     nodes_per_host: int | None = _setting(
         fields.or_unlimited(fields.integer(0, MEMBERS_MAX_COUNT)),
-        about="How many processes with this setting are members on one host. The others are clients until a place is "
-        "free: they run no jobs, and send every call to a member. With 0, this process is always a client. The "
-        'default is "unlimited".',
+        about='How many processes with this setting are members on one host, or "unlimited". The others are clients, '
+        "which run no jobs, until a place is free. With 0, this process is always a client.",
     )
     backups: int = _setting(
         fields.integer(0, BACKUPS_MAX),
@@ -122,8 +118,7 @@ class Settings:
     wait_for_replica: bool = _setting(
         fields.FLAG,
         False,
-        about="Whether an enqueue call waits for the replicas even if all members share this node's data directory. "
-        "By default, it then returns as soon as the journal has the job.",
+        about="Whether an enqueue call waits for the replicas even if all members share a data directory.",
     )
     accept_timeout: float = _setting(
         fields.duration(0.1, _HOUR_S),
@@ -133,8 +128,8 @@ class Settings:
     join: tuple[str, ...] = _setting(
         fields.ENDPOINTS,
         (),
-        about="The endpoints of the nodes to join. If a host name has several addresses, all of them are tried. If "
-        "the list is empty, the node joins the nodes that the same user runs on this host.",
+        about="The endpoints of the nodes to join. All addresses of a host name are tried. Without any, the node "
+        "joins those of the same user on this host.",
     )
     advertise: str | None = _setting(
         fields.ADVERTISE,
@@ -149,13 +144,12 @@ class Settings:
     profile: str = _setting(
         fields.choice(*PROFILES),
         "lan",
-        about='The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.',
+        about='The timing of failure detection: "fast", "lan" or "wan". Equal on all members.',
     )
     solo_after: float = _setting(
         fields.duration(0, _HOUR_S),
         _ENGINE.solo_after_ms / 1000,
-        about="The time after which a node that reaches no peer works alone. Enqueue calls wait until then. The "
-        "default is 30 with `join`, and otherwise 5.",
+        about="The time after which a node that reaches no peer works alone. Enqueue calls wait until then.",
     )
     # The minimum ensures that a node is not declared dead when its event loop is blocked only briefly.
     stuck_after: float = _setting(
@@ -166,9 +160,8 @@ class Settings:
     partition: str = _setting(
         fields.choice("available", "majority"),
         "available",
-        about='The behaviour during a network partition. With "available", both sides keep working and a job may run '
-        'on both. With "majority", only the larger side starts and accepts jobs, and enqueueing on the other '
-        "side raises `NoMajority`. It must be equal on all members.",
+        about='With "available", both sides of a network partition keep working, and a job may run on both. With '
+        '"majority", only the larger side starts and accepts jobs. Equal on all members.',
     )
     quorum: int = _setting(
         fields.integer(0, MEMBERS_MAX_COUNT),
@@ -180,29 +173,28 @@ class Settings:
         fields.duration(0, _DAY_S),
         DRAIN_S,
         about="How long running jobs may take to finish when the node stops. Unless you set it, the node waits "
-        "without a limit for a job that cannot restart. Under a development server, the default is 1.",
+        "without a limit for a job that cannot restart.",
     )
     max_running: int = _setting(
         fields.integer(0, RUNNING_MAX_COUNT),
         0,
-        about="The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all "
-        "members.",
+        about="The concurrency limit for all tasks in the cluster, or 0 for none. Equal on all members.",
     )
     max_jobs: int = _setting(
         fields.integer(1, 100_000_000),
         _ENGINE.jobs_max,
-        about="The maximum number of unfinished and failed jobs on this node. An enqueue call raises `QueueFull` if "
-        "it would exceed the limit, or if more than 95% of the limit is already in use.",
+        about="The maximum number of unfinished and failed jobs on this node. Enqueue calls raise `QueueFull` above "
+        "95% of it.",
     )
     max_bytes: int = _setting(
         fields.size(1, _TIB),
         _ENGINE.jobs_max_bytes,
-        about="The maximum total size in bytes of this node's unfinished jobs, results and failed jobs.",
+        about="The maximum size of this node's unfinished jobs, results and failed jobs.",
     )
     max_payload: int = _setting(
         fields.size(1, PAYLOAD_MAX_BYTES),
         _ENGINE.payload_max_bytes,
-        about="The maximum size in bytes of one job's arguments, and of its result.",
+        about="The maximum size of one job's arguments, and of its result.",
     )
     crash_delay: float = _setting(
         fields.duration(0.1, _HOUR_S),
@@ -213,48 +205,41 @@ class Settings:
     id_ttl: float = _setting(
         fields.duration(1, 3650 * _DAY_S),
         _ENGINE.id_ttl_ms / 1000,
-        about="How long a caller-supplied job id is remembered after the job finishes, and at least a minute. Until "
-        "then, enqueuing the id of a job that has succeeded returns that job. It must be equal on all members.",
+        about="How long a custom job id is remembered after the job finishes, and at least a minute. Equal on all "
+        "members.",
     )
     data_dir: Path | None = _setting(
         fields.DATA_DIR,
-        about="The directory for the journals, which let jobs survive a restart. Each node uses the first free one of "
-        'its subdirectories `0`, `1` and so on. The default, "auto", is `.zhero/CLUSTER` in the project, and "none" '
-        "disables the journal.",
+        about='The directory for the journals. Each node uses its first free subdirectory: `0`, `1` and so on. "auto" '
+        'is `.zhero/CLUSTER` in the project, and "none" disables the journal.',
     )
     durability: str = _setting(
         fields.choice("auto", "memory", "process", "power"),
         "auto",
-        about='The kind of failure that an accepted job survives. With "auto", it survives a power loss of any one '
-        'host. With "power", it survives that of all hosts at once. With "process", the default in tests and '
-        'development servers, it survives only the death of every process. With "memory", nothing is written to '
-        "disk, and only its replicas protect it.",
+        about='What an accepted job survives. "auto": a power loss of any one host. "power": that of all hosts at '
+        'once. "process": only the death of every process. With "memory", only replicas protect it.',
     )
     durable_disk: bool = _setting(
         fields.FLAG,
         False,
         about="Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the "
-        "owner and as backups. The default is true for a node that has a journal and no `join` setting.",
+        "owner and as backups.",
     )
     history: float = _setting(
         fields.flag_or(fields.duration(0, 3650 * _DAY_S), _HISTORY_S),
         _HISTORY_S,
-        about="How long finished jobs stay in the history file beside the journal. With 0 or false, the node keeps "
-        "them only in memory, for their `result_ttl`.",
+        about="How long finished jobs stay in the history file. 0 or false disables it.",
     )
-    history_bytes: int = _setting(
-        fields.size(MIB, _TIB), HISTORY_BYTES, about="The size limit of the history file, in bytes."
-    )
+    history_bytes: int = _setting(fields.size(MIB, _TIB), HISTORY_BYTES, about="The size limit of the history file.")
     runtime_dir: Path | None = _setting(
         fields.PATH,
-        about="The directory through which nodes on one host discover each other. The default is private to the user. "
-        "Nodes that share a data directory also discover each other there.",
+        about="The directory through which nodes on one host discover each other, as they also do through a shared "
+        "data directory.",
     )
     secret: Secret | None = _setting(
         fields.SECRET,
-        about="The shared secret that peers and clients must have; see `zhero keygen`. To rotate it, give several, "
-        "with the current one first: the node listens with the first secret and accepts all of them. The "
-        "default is a per-user secret that works only on this host.",
+        about="The shared secret, from `zhero keygen`. To rotate it, give several, with the current one first. The "
+        "default works only for this user on this host.",
     )
     secret_file: Path | None = _setting(fields.PATH, about="A file that contains the secrets, one per line.")
     insecure: bool = _setting(
