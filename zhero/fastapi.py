@@ -9,7 +9,7 @@ Example:
         background.add_task(greet, email)
     ```
 
-`docs/frameworks/fastapi.md` and `docs/frameworks/fastapi.md` have the rules.
+`docs/frameworks/fastapi.md` has the rules.
 """
 
 # No `from __future__ import annotations`, because FastAPI must evaluate the annotations of nested functions.

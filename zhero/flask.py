@@ -49,7 +49,7 @@ class Zhero:
     """The Flask extension, which runs one node in each worker process of the server.
 
     Every job runs in an application context. `app.config["ZHERO"]` may hold further arguments for `zhero.Node`.
-    `docs/frameworks/fastapi.md` has the rules for startup, application factories and child processes.
+    `docs/frameworks/flask.md` has the rules for startup, application factories and child processes.
 
     Example:
         ```python

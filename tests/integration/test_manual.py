@@ -111,7 +111,7 @@ RELEASE_SESSIONS = (
     "frameworks-django-django",
     "frameworks-fastapi-fastapi",
     "frameworks-flask-flask",
-    "guides-local-development-local_development",
+    "guides-testing-local_development",
     "guides-streams-streams",
     "production-backup-export_and_import",
     "production-checklist-settings",

@@ -5,6 +5,5 @@ that wrote a row relays it after the commit (`committed.py`). A periodic task re
 (`outbox.py`). Both use the record format and the relay of the inbox. `zhero.django` and `zhero.sqlalchemy` provide the
 table and the connections, on which every statement has a time limit (`statement_thread.py`).
 
-`docs/guides/outbox.md` has the path of a job, the columns of the table, and the rules for duplicates, order,
-migrations and tests.
+`docs/guides/outbox.md` has the path of a job, and the rules for duplicates, order, migrations and tests.
 """
