@@ -69,6 +69,8 @@ CREATED_BY_ZHERO = {
     "StepFailure",
 }
 """The classes whose constructors an application does not call."""
+INTERNAL_NAMES = {"self", "describe_framework", "load", "unsupported"}
+"""The parameters and attributes that an application does not use."""
 CALLED_BY_FRAMEWORKS = {"Backend", "CeleryNode", "JobFilter"}
 """The classes whose own methods an application does not call."""
 
@@ -101,7 +103,9 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 def format_signature(function: Callable[..., Any]) -> str:
     """Return the parameters without annotations, and the return type if it is a class of zhero."""
     signature = signature_of(function)
-    parameters = [item for item in signature.parameters.values() if item.name != "self" and item.name[0] != "_"]
+    parameters = [
+        item for item in signature.parameters.values() if item.name not in INTERNAL_NAMES and item.name[0] != "_"
+    ]
     keywords = {item.name for item in parameters if item.kind is item.KEYWORD_ONLY}
     groups = {name: group for name, group in KEYWORD_GROUPS.items() if len(keywords & {*group}) > len(group) / 2}
     grouped = {name for group in groups.values() for name in group} & keywords
@@ -119,9 +123,9 @@ def format_signature(function: Callable[..., Any]) -> str:
 
 
 def format_call(name: str, function: Callable[..., Any], has_twin: bool) -> str:
-    """Return a call's signature, with `[_sync]` if it has a blocking twin, or else with `async` if it needs one."""
+    """Return a call's signature, with `{_sync}` if it has a blocking twin, or else with `async` if it needs one."""
     is_async = inspect.iscoroutinefunction(function) or "Async" in str(signature_of(function).return_annotation)
-    label = f"{name}[_sync]" if has_twin else f"async {name}" if is_async else name
+    label = f"{name}{{_sync}}" if has_twin else f"async {name}" if is_async else name
     return f"`{label}{format_signature(function)}`"
 
 
@@ -146,7 +150,7 @@ def attribute_names(cls: type) -> list[str]:
     described = re.findall(r"^ {4}(\w+): ", section, re.MULTILINE)
     properties = [name for name, member in vars(cls).items() if isinstance(member, property)]
     names = dict.fromkeys([*fields, *described, *declared, *properties])
-    return [name for name in names if not name.startswith("_") and name != "describe_framework"]  # an internal hook
+    return [name for name in names if not name.startswith("_") and name not in INTERNAL_NAMES]
 
 
 def format_attributes(cls: type) -> str:
