@@ -27,12 +27,13 @@ LIMIT_S = 20 * 60
 """The time limit of a part on two idle cores. A slower part still passes, because the machine may be slow or busy."""
 
 # To shorten the parts of a group, add a name to the group and to the matrix in .github/workflows/tests.yml.
-INTEGRATION = ("integration-1", "integration-2", "integration-3")
-SIMULATION = ("simulation-1", "simulation-2")
+UNIT = ("unit-1", "unit-2")
+INTEGRATION = ("integration-1", "integration-2", "integration-3", "integration-4")
+SIMULATION = ("simulation-1", "simulation-2", "simulation-3")
 PLATFORM = ("platform-1", "platform-2", "platform-3")
 MUTATIONS = ("mutations-1", "mutations-2")
 
-PARALLEL_PARTS = ("unit", *INTEGRATION, *SIMULATION)
+PARALLEL_PARTS = (*UNIT, *INTEGRATION, *SIMULATION)
 ALONE_PARTS = ("chaos", "partitions", *PLATFORM)
 PYTEST_PARTS = (*PARALLEL_PARTS, *ALONE_PARTS)
 PARTS = (*PYTEST_PARTS, "properties", "failed-seeds", *MUTATIONS, "fuzz", "lowest-integrations", "windows")
@@ -50,7 +51,7 @@ def part_of(test_id: str, *, is_alone: bool) -> str:
         return _choose(SIMULATION, file)
     if file.startswith(("tests/integration/", "tests/web/", "tests/windows/")):
         return _choose(INTEGRATION, file)
-    return "unit"
+    return _choose(UNIT, file)
 
 
 def _choose(parts: Sequence[str], name: str) -> str:

@@ -86,12 +86,15 @@ jobs:
       fail-fast: false
       matrix:
         part:
-          - unit
+          - unit-1
+          - unit-2
           - integration-1
           - integration-2
           - integration-3
+          - integration-4
           - simulation-1
           - simulation-2
+          - simulation-3
           - chaos
           - partitions
           - platform-1

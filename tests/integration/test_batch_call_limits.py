@@ -136,6 +136,7 @@ async def test_inline_node_does_not_wait():
         assert calls == [[1], [2]]
 
 
+@pytest.mark.release
 async def test_calls_in_child_processes_take_turns():
     async with node_for(in_child, workers=1) as node:
         assert await results(await node.enqueue_many(in_child, [{"item": 1}] * 6)) == [2] * 6

@@ -97,6 +97,7 @@ async def test_raised_exception_and_wrong_length_fail_all_jobs_of_the_call(execu
         assert all("returned a list of 0 for 3 items" in str(error) for error in await outcomes(short))
 
 
+@pytest.mark.release
 @each_executor
 async def test_jobs_with_another_context_or_key_never_share_a_call(executor):
     task = BY_SHOP[executor]
@@ -402,6 +403,7 @@ async def test_stop_without_time_returns_the_running_and_the_collected_jobs():
         assert await outcomes(jobs) == [("second", 1)] * 3
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "queues", variants([{}, {"queues": {"default": 2, "other": 1}}], in_ci=[{}]), ids=["one pool", "two pools"]
 )

@@ -115,6 +115,7 @@ assert sorted(view.name for view in zhero.django.get_hub().status_sync().outboxe
     run(shop, HEADER + program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_outbox", [True, pytest.param(False, marks=pytest.mark.release)])
 def test_messages_follow_the_transaction(shop, has_outbox):
     program = f"""
@@ -137,6 +138,7 @@ assert zhero.django.get_hub().result_sync(job) == [1, 2, 3]
     run(shop, HEADER + program)
 
 
+@pytest.mark.slow
 def test_data_migration_writes_jobs_that_a_later_node_runs(shop):
     (shop / "shop/migrations").mkdir()
     (shop / "shop/migrations/__init__.py").touch()

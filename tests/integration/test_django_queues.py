@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.django_project import IMPORT_TASK, run
 
 PRELUDE = f"""
@@ -14,6 +16,7 @@ logging.getLogger("zhero").setLevel(logging.WARNING)
 """
 
 
+@pytest.mark.slow
 def test_queue_name_chooses_the_queue(project: Path) -> None:
     with (project / "settings.py").open("a") as settings:
         settings.write('TASKS["default"]["OPTIONS"]["queues"] = {"default": 1}\ndel TASKS["after"]\n')
@@ -27,6 +30,7 @@ print("waiting", [zhero.django.get_hub().job_sync(result.id).queue_name for resu
     assert "waiting ['mail', 'video']" in output
 
 
+@pytest.mark.release
 def test_option_that_cannot_apply_is_refused(project: Path) -> None:
     program = """
 def work(**kwargs): ...
@@ -50,6 +54,7 @@ except zhero.ParamsInvalid:
     assert "InvalidTask " * 5 + "refused" in run(project, PRELUDE + program)
 
 
+@pytest.mark.release
 def test_on_failure_takes_a_django_task_or_its_path(project: Path) -> None:
     program = """
 reported = queue.Queue()
@@ -92,6 +97,7 @@ except Exception as error:
     assert "queue paused queue=mail " in output
 
 
+@pytest.mark.release
 def test_moved_task_runs_the_jobs_of_its_old_path(project: Path) -> None:
     program = """
 @task(renamed_from="shop.old.double")

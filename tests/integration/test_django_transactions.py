@@ -83,6 +83,7 @@ def write(folder, settings: str) -> None:
         (folder / "shop/tasks.py").write_text(NATIVE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", SETTINGS)
 def test_every_enqueue_follows_the_commit(project, setup):  # noqa: F811
     write(project, SETTINGS[setup])
@@ -125,6 +126,7 @@ node.stop()
     assert run(project, HEADER + program).strip() == str([*range(12), 50, 51, 52, 53])
 
 
+@pytest.mark.release
 def test_job_needs_the_commit_of_every_open_database(project):  # noqa: F811
     write(project, "")
     program = """
@@ -142,6 +144,7 @@ print(job.result_sync(30), ended(result).return_value, ran)
     assert run(project, HEADER + program).strip() == "2 3 [2]"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("value", [False, "other"])
 def test_backend_option_chooses_the_transactions_that_count(project, value):  # noqa: F811
     write(project, f'TASKS["default"]["OPTIONS"]["enqueue_on_commit"] = {value!r}')
@@ -157,6 +160,7 @@ print(ran)
     assert run(project, HEADER + program).split("\n")[:2] == ["1 2", "[1, 3]"]
 
 
+@pytest.mark.release
 def test_test_node_follows_the_commit(project):  # noqa: F811
     write(project, "")
     program = """
@@ -174,6 +178,7 @@ print(ran)
     assert run(project, HEADER + program).strip() == str([50, *range(12)])
 
 
+@pytest.mark.release
 def test_enqueue_in_a_block_of_a_manual_transaction_is_refused(project):  # noqa: F811
     write(project, "")
     program = """
@@ -210,6 +215,7 @@ with transaction.atomic():
     assert run(project, HEADER + program).strip() == "2 [2]"
 
 
+@pytest.mark.release
 def test_django_task_follows_the_commit_from_asyncio_run(project):  # noqa: F811
     write(project, "")
     program = """

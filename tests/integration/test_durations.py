@@ -479,6 +479,7 @@ def public_durations() -> dict[str, str]:
     }
 
 
+@pytest.mark.release
 def test_table_has_every_public_duration() -> None:
     found = public_durations()
     assert found.keys() == PLACES.keys() | FORWARDED

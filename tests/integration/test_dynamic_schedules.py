@@ -286,6 +286,7 @@ async def test_skipped_runs_do_not_count_towards_the_run_limit(node: TestNode) -
     assert len({job for _, job in ran}) == 2
 
 
+@pytest.mark.release
 async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node: TestNode) -> None:
     await node.plan("hourly", sync, {"customer": 7}, cron="0 * * * *")
     await node.pause("runPlan")
@@ -448,6 +449,7 @@ node.stop()
 """
 
 
+@pytest.mark.release
 async def test_killing_nodes_never_duplicates_a_scheduled_run(tmp_path: Path) -> None:
     file = tmp_path / "ran"
     file.touch()

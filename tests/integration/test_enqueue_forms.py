@@ -179,6 +179,7 @@ async def test_generator_may_change_and_yield_the_same_dict(node):
     assert [(await job.result(WAIT)).lines for job in jobs] == [[0], [0, 1], [0, 1, 2]]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("batch", "message"),
     [

@@ -149,6 +149,7 @@ async def test_jobs_that_keep_enqueueing_come_to_an_end(node):
     assert await (await note.options(tags=ACME).enqueue("later")).result(timeout=10) == "later"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("task", "where", "tags"),
     [
@@ -186,6 +187,7 @@ async def test_thread_that_outlives_the_call_cannot_send(node):
     assert events == ["started", "refused"]
 
 
+@pytest.mark.release
 async def test_child_process_gets_no_grace_period(node, tmp_path):
     await in_child.options(tags=ACME).enqueue(str(file := tmp_path / "pid"))
     await until(lambda: file.exists() and file.read_text())

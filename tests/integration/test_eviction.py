@@ -29,6 +29,7 @@ async def parse(file: bytes) -> None:
     raise ValueError("no such format")
 
 
+@pytest.mark.slow
 async def test_memory_stays_near_max_bytes_with_large_failed_jobs() -> None:
     async with zhero.Node([parse], max_bytes=MAX_BYTES) as node:
         await node.history()  # This loads the history's code, whose memory must not count.

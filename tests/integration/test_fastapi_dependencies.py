@@ -589,6 +589,7 @@ DECLARATIONS: dict[str, tuple[Any, Any]] = {
 """The annotation and the default value of a parameter, for each kind of declaration."""
 
 
+@pytest.mark.release
 @TASK_KINDS
 async def test_job_gets_the_same_values_and_cleanups_as_a_route(is_async: bool) -> None:
     app, tasks = FastAPI(), dict[str, Any]()

@@ -129,6 +129,7 @@ def test_every_kind_of_result_has_a_response(client: TestClient) -> None:
         assert client.get(f"/jobs/{echo.enqueue_sync(value).id}/result").status_code == 406
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("how", "state", "status"),
     [

@@ -93,6 +93,7 @@ async def test_any_first_call_of_the_startup_code_starts_the_node(call: Callable
     assert events == ["opened", "job", "closed"]
 
 
+@pytest.mark.release
 async def test_startup_code_that_blocks_on_an_enqueueing_thread_uses_the_journal(tmp_path: Path) -> None:
     async def startup(app: FastAPI) -> None:
         with ThreadPoolExecutor(1) as pool:
@@ -129,6 +130,7 @@ async def test_wait_of_a_thread_at_startup_is_logged(caplog: pytest.LogCaptureFi
         assert "waits for a job during the startup" in caplog.text
 
 
+@pytest.mark.release
 async def test_jobs_of_the_shutdown_code_run_after_the_next_startup(tmp_path: Path) -> None:
     @asynccontextmanager
     async def around(app: FastAPI) -> AsyncIterator[None]:

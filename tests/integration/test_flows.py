@@ -244,6 +244,7 @@ async def test_step_can_override_retries() -> None:
         assert RUNS == ["a"] * 3
 
 
+@pytest.mark.release
 async def test_flow_fails_with_a_reason_if_a_step_result_cannot_be_used() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("no list")
@@ -401,6 +402,7 @@ def test_flows_finish_after_the_delayed_queue_owner_is_killed(tmp_path: Path) ->
         assert results == [sum(number * number for number in range(count)) for count in counts]
 
 
+@pytest.mark.release
 def test_node_rejects_a_workflow_with_invalid_arguments_sent_by_a_client(tmp_path: Path) -> None:
     with nodes(tmp_path, 1), zhero.Client(cluster=CLUSTER) as client:
         flow = zhero.Flow("wrong")

@@ -43,6 +43,7 @@ async def test_running_job_can_enqueue_and_await_other_jobs_during_shutdown(jour
     assert results == [2, 8]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("on_cancel", variants(["propagates", "raises"], in_ci=["propagates"]))
 async def test_job_resumes_from_its_checkpoint_after_each_node_restart(on_cancel, tmp_path):
     saved = asyncio.Event()

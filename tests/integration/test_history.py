@@ -261,6 +261,7 @@ async def test_sensitive_value_appears_nowhere_in_the_file(node: zhero.Node, tmp
     assert MARKER[:5].encode() not in file_bytes(tmp_path)
 
 
+@pytest.mark.release
 async def test_log_lines_of_a_child_process_are_recorded(node: zhero.Node) -> None:
     job = await finished(await in_child.enqueue(1))
     assert (await job.view()).attempts[0].log == ("WARNING shop: a line from the child",)
@@ -327,6 +328,7 @@ async def test_full_disk_drops_history_but_no_job_and_no_count(
     assert (await node.timeline()).summary["invoice"].succeeded == 1
 
 
+@pytest.mark.release
 async def test_jobs_run_while_the_file_is_blocked(node: zhero.Node, tmp_path: Path) -> None:
     await node.history()
     with closing(sqlite3.connect(tmp_path / "data" / "history.sqlite", isolation_level=None)) as db:

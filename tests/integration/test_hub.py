@@ -48,6 +48,7 @@ def hub(request: pytest.FixtureRequest, node: zhero.Node) -> Iterator[zhero.Node
             yield client
 
 
+@pytest.mark.slow
 def test_sync_methods_work_without_asyncio(hub: zhero.Node | zhero.Client) -> None:
     job = hub.enqueue_sync("add", {"a": 1, "b": 2})
     assert hub.result_sync(job.id, timeout=TIMEOUT_S) == 3

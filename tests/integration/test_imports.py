@@ -47,6 +47,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_journal", variants([False, True], in_ci=[True]))
 def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path) -> None:
     arguments = f"auto {NEEDED} {NEEDED_BY_JOURNAL}" if has_journal else f"none {NEEDED}"
@@ -58,6 +59,7 @@ def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path
     assert later == []  # By then a deploy may have replaced the files, or file descriptors may have run out.
 
 
+@pytest.mark.release
 def test_node_runs_on_a_python_without_ctypes() -> None:
     program = """
 import sys
@@ -149,6 +151,7 @@ def test_import_alone_marks_a_test_run(tmp_path: Path) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, env=variables, text=True) == "True\n"
 
 
+@pytest.mark.release
 def test_importing_patches_nothing(tmp_path: Path) -> None:
     program = """
 import importlib.metadata, importlib.util, signal, sys

@@ -75,6 +75,7 @@ async def test_job_is_accepted_while_the_loop_is_blocked(node, options):
     assert await without_loop(view).result() == (1, "acme")
 
 
+@pytest.mark.release
 async def test_caller_finds_its_jobs_at_once(node):
     def view(n):
         job = record.options(run_in=600).enqueue_sync(n)
@@ -85,6 +86,7 @@ async def test_caller_finds_its_jobs_at_once(node):
     assert max(runs) < 0
 
 
+@pytest.mark.release
 async def test_jobs_of_one_caller_keep_their_order_however_it_enqueues_them(node):
     def view():
         for n in range(0, 600, 3):
@@ -97,6 +99,7 @@ async def test_jobs_of_one_caller_keep_their_order_however_it_enqueues_them(node
     assert runs == [*range(600)]
 
 
+@pytest.mark.release
 async def test_thread_fills_the_queue_as_far_as_the_engine_would():
     def fill():
         for count in range(1_000):
@@ -132,6 +135,7 @@ async def test_stalled_write_does_not_block_the_node(node, monkeypatch):
     assert runs == [1, 2]
 
 
+@pytest.mark.release
 async def test_event_loop_stops_writing_to_a_slow_disk(node, monkeypatch):
     writes, pwrite = [], os.pwrite
 
@@ -208,6 +212,7 @@ def test_call_is_in_doubt_if_its_write_and_then_its_node_fail(monkeypatch):
         node.stop()
 
 
+@pytest.mark.release
 async def test_jobs_with_the_same_run_at_start_in_order(node):
     def view():
         later = record.options(run_at=datetime.now(UTC) + timedelta(seconds=0.5))

@@ -31,6 +31,7 @@ def greet(tmp_path, monkeypatch):
     return importlib.import_module(tmp_path.name).make("hello", "greeter")
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_child_gets_its_task_from_the_factory_and_can_shorten_its_timeout(greet):
     async with zhero.Node(tasks=[greet]):

@@ -270,6 +270,7 @@ async def test_plan_needs_headers_if_a_hook_raises():
         await node.plan("later", WORK["async"], frequency=HOUR, headers={"tenant": "acme"})
 
 
+@pytest.mark.release
 async def test_child_passes_on_the_context_of_hooks_that_it_does_not_have():
     task, region = WORK["process"], Region()
     region.name = "acme"

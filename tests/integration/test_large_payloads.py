@@ -56,6 +56,7 @@ async def reject(data: bytes) -> None:
     raise ValueError(len(data))
 
 
+@pytest.mark.slow
 def test_argument_and_result_of_16_mib_survive_the_kill_of_their_primary(tmp_path: Path) -> None:
     data = Random(2).randbytes(16 * MIB)
 

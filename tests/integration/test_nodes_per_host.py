@@ -163,6 +163,7 @@ async def test_client_node_takes_the_place_of_a_member_that_is_still_draining():
         assert [client.is_member for client in clients].count(True) == 1
 
 
+@pytest.mark.release
 async def test_successor_waits_for_the_fixed_data_directory_of_its_predecessor(tmp_path):
     async with nodes("first", "second", nodes_per_host=1, data_dir=tmp_path) as [first, second]:
         job = await where.on(second).options(run_in=3600).enqueue()
@@ -271,6 +272,7 @@ async def test_client_node_enqueues_a_batch_that_exceeds_a_frame(count, size):
             await client.enqueue_many("store", [{"text": "x" * size}] * count + [{"wrong": 1}])
 
 
+@pytest.mark.release
 async def test_clients_spread_over_the_local_nodes():
     async with nodes("a", "b", "c") as started:
         await until(lambda: all(map(has_joined, started)))
@@ -281,6 +283,7 @@ async def test_clients_spread_over_the_local_nodes():
     assert chosen == {"a", "b", "c"}
 
 
+@pytest.mark.release
 async def test_clients_prefer_a_member_to_a_node_that_is_still_joining(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         seed = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
@@ -333,6 +336,7 @@ async def is_connected(node, name):
     return await connected_node(node) == name
 
 
+@pytest.mark.release
 async def test_clients_of_one_seed_spread_over_all_members(tmp_path, monkeypatch):
     monkeypatch.setattr(session, "MOVE_INTERVAL_S", 0.05)
     seed = f"tcp://127.0.0.1:{free_port()}"

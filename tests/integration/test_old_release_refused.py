@@ -100,6 +100,7 @@ async def test_running_node_refuses_an_old_node_and_continues(
             assert await (await double.enqueue(number=2)).result(PATIENCE_S) == 4
 
 
+@pytest.mark.release
 async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
     old_release: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,6 +127,7 @@ async def test_starting_node_stops_beside_an_old_cluster_and_keeps_its_jobs(
         assert await node.result(stored.id, PATIENCE_S) == 10
 
 
+@pytest.mark.release
 async def test_node_refuses_an_old_client(old_release: dict[str, str], tmp_path: Path) -> None:
     async with new_node():
         with old_process(OLD_CLIENT, old_release, tmp_path) as (process, output):
@@ -134,6 +136,7 @@ async def test_node_refuses_an_old_client(old_release: dict[str, str], tmp_path:
             assert ADVICE in output()
 
 
+@pytest.mark.release
 async def test_client_refuses_an_old_node(old_release: dict[str, str], tmp_path: Path) -> None:
     with old_process(OLD_NODE, old_release, tmp_path) as (_, output):
         await until(lambda: "running" in output(), "the old node runs")

@@ -230,6 +230,7 @@ def test_delay_and_expiry_count_from_the_call(outbox, engine, transaction):
         assert node.job_sync(later).run_at.timestamp() - time.time() == pytest.approx(7200, abs=600)
 
 
+@pytest.mark.release
 def test_backlog_keeps_its_order_and_its_limits_and_merges_duplicates(outbox, engine, transaction):
     with transaction() as session:
         ids = [outbox.enqueue(session, sync_customer, 7, name) for name in ("first", "second", "third")]
@@ -284,6 +285,7 @@ def test_rows_that_are_relayed_again_after_their_jobs_have_finished_create_no_jo
     assert sorted(map(str, runs)) == ["1", "2", "new"]
 
 
+@pytest.mark.release
 def test_refused_and_unreadable_rows_stay_and_are_reported_and_block_no_other(outbox, engine, transaction):
     with transaction() as session:
         damaged = outbox.enqueue(session, ship, 1)

@@ -133,6 +133,7 @@ def deploy_and_lose_a_host(hosts_count, clients_count):
     return len(finished)
 
 
+@pytest.mark.release
 def test_small_cluster_serves_its_clients_through_a_deploy_and_a_lost_host():
     assert deploy_and_lose_a_host(3, 100) > 100
 

@@ -544,6 +544,7 @@ def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary(tas
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.release
 def test_result_that_arrives_while_its_job_is_held_ends_the_hold() -> None:
     task = SimTask(TaskSpec("task"), run_ms=(1_000, 1_000))
     script = Script("b", "a", "c", tasks=[task], workers=0)
@@ -562,6 +563,7 @@ def test_result_that_arrives_while_its_job_is_held_ends_the_hold() -> None:
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.release
 def test_founder_starts_no_job_before_a_node_that_started_with_it_has_joined() -> None:
     script = Script("a", "b", "c", tasks=[QUICK])
     script.form_cluster("a", "b")
@@ -583,6 +585,7 @@ def test_founder_starts_no_job_before_a_node_that_started_with_it_has_joined() -
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.release
 def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_once_job() -> None:
     script = Script("a", "b", "c", tasks=[ONCE])
     script.form_cluster("a", "b", "c")
@@ -607,6 +610,7 @@ def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_o
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_killed", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
 @pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
@@ -639,6 +643,7 @@ def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(starts: str,
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay_s", variants([0, 30], in_ci=[30]), ids=["own", "delayed"])
 @pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
 @pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
@@ -668,6 +673,7 @@ def test_two_killed_primaries_of_one_shard_do_not_end_the_hold_for_the_third(sta
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gap_s", variants([0, 20], in_ci=[20]))
 @pytest.mark.parametrize("starts", variants(["ac", "ca"], in_ci=["ac"]))
 def test_hold_does_not_await_a_removed_node_that_has_handed_the_held_job_on(starts: str, gap_s: int) -> None:
@@ -687,6 +693,7 @@ def test_hold_does_not_await_a_removed_node_that_has_handed_the_held_job_on(star
     script.expect(len(script.runs_of(job)) == 1, "P6: a scale-down needs an operator", job)
 
 
+@pytest.mark.release
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)
@@ -730,6 +737,7 @@ def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns
     script.expect([started.run.header.task for started in script.runs] == ["charge", "notify"], REPEATED, "notify")
 
 
+@pytest.mark.release
 def test_outdated_replica_holds_an_assigned_job_that_awaits_an_unreachable_primary() -> None:
     wire = SimTask(
         TaskSpec("wire", once=True, on_failure=FailureHandler("quick", ("job_id",))), run_ms=(60_000, 60_000)
@@ -807,6 +815,7 @@ def leave_beside_blocked_backup() -> tuple[Script, JobId]:
     return script, job
 
 
+@pytest.mark.release
 def test_primary_whose_handoff_was_not_confirmed_does_not_repeat_a_job() -> None:
     script, job = leave_beside_blocked_backup()
     script.wait_until(lambda: script.has_succeeded(job))
@@ -820,6 +829,7 @@ def test_primary_whose_handoff_was_not_confirmed_does_not_repeat_a_job() -> None
     script.expect(len(set(jobs)) == len(jobs), REPEATED, job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first_gap_s", variants([0, 20], in_ci=[20]))
 def test_hold_of_a_primary_ends_when_its_backup_returns_without_having_continued(first_gap_s: int) -> None:
     script, job = leave_beside_blocked_backup()
@@ -908,6 +918,7 @@ def test_restarted_primary_does_not_start_an_at_most_once_job_without_its_backup
     script.expect([started.node for started in script.runs_of(job)] == ["b"], "P2: a job did not run once", job)
 
 
+@pytest.mark.release
 def test_at_most_once_job_runs_when_a_late_peer_turns_out_not_to_have_continued() -> None:
     script = Script("a", "b", "c", tasks=[ONCE])
     script.form_cluster("a", "b", "c")
@@ -938,6 +949,7 @@ def test_restarted_owner_merges_no_call_into_a_job_that_a_member_has_finished() 
     script.expect(len(script.runs) == 2, "P1: an accepted call never ran")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("replaced_on", variants(["a", "b"], in_ci=["a"]))
 @pytest.mark.parametrize("has_run", variants([False, True], in_ci=[True]))
 def test_replacement_runs_once_if_its_job_has_finished_beyond_a_partition(replaced_on: str, has_run: bool) -> None:
@@ -960,6 +972,7 @@ def test_replacement_runs_once_if_its_job_has_finished_beyond_a_partition(replac
     script.expect([item.run.params for item in script.runs] == [old, new], "P1: an accepted call did not run once")
 
 
+@pytest.mark.release
 def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None:
     minutely = SimTask(TaskSpec("minutely", frequency_ms=60_000), run_ms=(10, 10))
     script = Script("a", "b", tasks=[minutely])
@@ -974,6 +987,7 @@ def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None
     script.expect(script.runs[1].at_s - script.runs[0].at_s < 62, "P4: a periodic task is late")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", variants(range(10), in_ci=[0]))
 def test_small_profile_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed, features=(), profile="small")
@@ -997,6 +1011,7 @@ def test_restarted_owner_resumes_above_every_term_that_it_has_seen() -> None:
     assert script.delayed_queue("a").term > term
 
 
+@pytest.mark.release
 def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> None:
     tick = SimTask(TaskSpec("tick", frequency_ms=1_000, result_ttl_ms=3_600_000), run_ms=(10, 10))
     script = Script("a", "b", "c", tasks=[tick], limits=Limits(backups=2))
@@ -1014,6 +1029,7 @@ def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> No
     script.expect(len(script.runs) > count + 10, "P4: a periodic task skipped as many runs as its owner had missed")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("starts", variants(["ab", "ba"], in_ci=["ab"]))
 def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
     monkeypatch: pytest.MonkeyPatch, starts: str

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.tasks import SimTask
 from tests.support.scripts import FailsOnce, Script
 from zhero._core.replication.roles import Role
@@ -14,6 +16,7 @@ from zhero._model.schema.values import TaskSpec
 TICK = SimTask(TaskSpec("tick", frequency_ms=200), run_ms=(10, 10))
 
 
+@pytest.mark.slow
 def test_one_owner_remains_when_a_deposed_owner_and_a_full_owner_hand_off_to_each_other() -> None:
     """Seed 276787597."""
     script = Script("a", "b", "c", tasks=[TICK])
@@ -47,6 +50,7 @@ def kill_owner_without_backup(*others: str) -> tuple[Script, JobId, JobId]:
     return script, first, second
 
 
+@pytest.mark.release
 def test_fifo_job_waits_for_an_earlier_job_in_the_journal_of_a_killed_owner() -> None:
     """Seed 276787690."""
     script, first, second = kill_owner_without_backup("b", "c")
@@ -75,6 +79,7 @@ def test_fifo_job_starts_when_the_record_of_the_loss_has_expired() -> None:
     script.expect(script.runs_of(second), "P6: a job waits for ever for a journal", second)
 
 
+@pytest.mark.release
 def test_fifo_job_starts_when_the_journal_of_a_killed_owner_is_gone_for_good() -> None:
     script, _, second = kill_owner_without_backup("b")
     script.replace_journal("a")
@@ -83,6 +88,7 @@ def test_fifo_job_starts_when_the_journal_of_a_killed_owner_is_gone_for_good() -
     script.expect(script.runs_of(second), "P6: a job waits for ever for a journal", second)
 
 
+@pytest.mark.release
 def test_replica_of_a_blocked_primary_closes_the_gate_of_an_older_copy() -> None:
     """Small seed 9140126."""
     quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))

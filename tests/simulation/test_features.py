@@ -16,6 +16,7 @@ from tests.support.seeds import seeds_by_tier
 from zhero._model.schema.limits import Limits
 
 
+@pytest.mark.slow
 def test_seeds_use_every_feature_without_a_flag() -> None:
     drawn = [Simulation(seed).features for seed in range(200)]
     assert {feature for features in drawn for feature in features} == set(ALL_FEATURES)

@@ -54,6 +54,7 @@ def return_with_unknown_log() -> JobState:
     return state_after_return(script, job)
 
 
+@pytest.mark.slow
 def test_job_is_not_held_if_the_cluster_has_forgotten_only_other_logs() -> None:
     assert return_with_unknown_log() is JobState.DELAYED
 
@@ -63,6 +64,7 @@ def test_job_is_held_if_a_member_does_not_state_what_it_has_forgotten(monkeypatc
     assert return_with_unknown_log() is JobState.HELD
 
 
+@pytest.mark.release
 def test_job_of_an_evicted_log_is_held_although_its_shard_has_a_new_log() -> None:
     script = Script(*"abc", tasks=[QUICK], workers=0)
     script.form_cluster("a", "b")
@@ -104,6 +106,7 @@ def return_with_finished_workflow(monkeypatch: pytest.MonkeyPatch) -> tuple[Scri
     return script, flow
 
 
+@pytest.mark.release
 def test_running_at_most_once_step_of_an_evicted_log_is_held(monkeypatch: pytest.MonkeyPatch) -> None:
     script, flow = return_with_finished_workflow(monkeypatch)
     script.expect(len(script.runs_of(step_id(flow, 2))) == 1, "P9: a finished cleanup step ran again", flow)

@@ -662,6 +662,7 @@ def test_failed_journal_of_the_only_node_counts_as_a_death() -> None:
     assert any("three of its workers died" in name for name, _ in exemptions_in(script.simulation.coverage))
 
 
+@pytest.mark.release
 def test_job_may_stay_held_for_a_peer_that_has_lost_its_id() -> None:
     script = await_a_peer_that_has_lost_data(has_lost_id=True)
     assert any("former peer that it awaits" in name for name, _ in exemptions_in(script.simulation.coverage))

@@ -39,6 +39,7 @@ def kill_host_of(script, job):
     return host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", variants([0, 1], in_ci=[0]))
 @pytest.mark.parametrize(
     ("worker", "primary"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from zhero._model.schema.limits import Limits
@@ -22,6 +24,7 @@ def expect_one_run_if_each_node_works_alone(script, names, job):
     script.expect(len(script.runs_of(job)) == 1, "P2: a job did not run exactly once", job)
 
 
+@pytest.mark.slow
 def test_backup_stops_during_a_takeover_that_another_backup_completes():
     script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(backups=2))
     script.form_cluster("a", "b", "c")
@@ -66,6 +69,7 @@ def test_at_most_once_job_that_is_on_its_way_to_a_leaving_worker_is_not_lost():
     script.expect(script.has_succeeded(job), "P1: an accepted job never ran", job)
 
 
+@pytest.mark.release
 def test_hold_ends_although_an_awaited_peer_is_blocked_when_it_becomes_a_member():
     script = Script("a", "b", "c", tasks=[ONCE], limits=Limits(backups=0))
     script.form_cluster("a", "b", "c")

@@ -41,6 +41,7 @@ def test_healthy_cluster_has_no_leftovers(simulation: Simulation) -> None:
     simulation.check_liveness()
 
 
+@pytest.mark.release
 def test_finished_job_outside_a_shard_is_a_leftover(simulation: Simulation) -> None:
     assert simulation.cluster_checker is not None
     (history,) = simulation.cluster_checker.histories.enqueued_jobs()

@@ -107,6 +107,7 @@ def expect_prompt_refusals(script: Script, names: str, *, seconds: float) -> Non
         script.expect(is_refused(reply(), Refusal.UNKNOWN_JOB), f"P7: {call} on {name} got {reply()}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("victim", "others"), variants([("a", "bc"), ("b", "ac")], in_ci=[("a", "bc")]))
 def test_jobs_are_found_after_a_kill(victim: str, others: str) -> None:
     script = cluster()
@@ -125,6 +126,7 @@ def test_lookup_and_cancellation_wait_for_the_next_owner() -> None:
     script.expect(script.wait_until(cancelled) == ActionResult(True), "P7: a job was not cancelled", unwanted)
 
 
+@pytest.mark.release
 def test_lookups_wait_for_a_killed_node_without_a_backup() -> None:
     script = cluster(backups=0)
     calls = store_jobs(script, "b")
@@ -201,6 +203,7 @@ def test_lookup_that_stays_undecided_names_the_silent_member() -> None:
     assert answer == Refused(Refusal.NOT_PRIMARY, f"{NEVER:032x} (no reply from b)")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("leaver", "others"), variants([("a", "bc"), ("b", "ac")], in_ci=[("a", "bc")]))
 def test_jobs_are_found_during_a_handoff(leaver: str, others: str) -> None:
     script = cluster()
@@ -255,6 +258,7 @@ def test_jobs_are_found_during_a_full_restart(first: str, is_graceful: bool) -> 
     expect_prompt_refusals(script, "abc", seconds=0.5)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("blocked", variants("ab", in_ci=["a"]))
 def test_jobs_of_a_blocked_member_are_not_unknown(blocked: str) -> None:
     script = cluster()

@@ -40,12 +40,13 @@ def simulate_fixed():
     return simulation.coverage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds_by_tier(range(1, 61), quick=1))
 def test_loops_violate_no_invariant(seed):
     simulate(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_jobs_start_afresh():
     assert simulate_fixed()["job started afresh"] > 10
 
@@ -62,6 +63,7 @@ def test_generation_that_keeps_its_steps_is_detected(monkeypatch):
         simulate_fixed()
 
 
+@pytest.mark.release
 def test_lost_checkpoint_of_a_later_generation_is_detected(monkeypatch):
     def lose_checkpoint(shard, entry, apply=HANDLERS[RetryAt]):
         apply(shard, entry)
@@ -74,6 +76,7 @@ def test_lost_checkpoint_of_a_later_generation_is_detected(monkeypatch):
         simulate_fixed()
 
 
+@pytest.mark.release
 def test_generation_that_no_run_has_asked_for_is_detected(monkeypatch):
     start_afresh = dispositions.start_afresh
     monkeypatch.setattr(

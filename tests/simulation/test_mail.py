@@ -16,6 +16,7 @@ PARENT = SimTask(TaskSpec("order"), run_ms=(1, 1), uses_mail=True)
 CHILDREN = [SimTask(TaskSpec(name), run_ms=(1, 1), uses_mail=True) for name in ("pack", "confirm")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds_by_tier(range(60), quick=1))
 def test_messages_and_children_violate_no_invariant(seed: int) -> None:
     result = run_seed(seed, features=MAIL_FEATURES, profile="small")

@@ -88,6 +88,7 @@ def test_message_survives_on_a_backup_that_keeps_its_writes() -> None:
     assert not check_messages(cut_power_after_a_message("web-1", "web-2", "web-3", spares_backup=True))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("spares_backup", variants([False, True], in_ci=[True]))
 def test_power_cut_does_not_explain_a_message_that_a_disk_has_kept(
     spares_backup: bool, monkeypatch: pytest.MonkeyPatch

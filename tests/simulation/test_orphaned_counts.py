@@ -17,6 +17,7 @@ NAMES = ("a", "b", "c")
 WORK = SimTask(TaskSpec("work"), run_ms=(10, 10))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 @pytest.mark.parametrize(("primary", "first", "second"), variants(list(permutations(NAMES)), in_ci=[("a", "b", "c")]))
 def test_replicas_from_journals_are_counted_once(primary, first, second, backups):

@@ -34,6 +34,7 @@ def start_order(script: Script, jobs: list[JobId], worker: str) -> list[int]:
     return [jobs.index(started.run.job) for started in script.runs if started.node == worker]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("caller", "worker"), ["aa", "ab", "ba", "bb"])
 def test_jobs_with_and_without_custom_ids_start_in_order(caller: str, worker: str) -> None:
     script = Script("a", "b", tasks=[MAIL], workers=0)
@@ -77,6 +78,7 @@ def test_child_job_does_not_wait_for_the_backlog_of_its_task(caller: str) -> Non
     assert 6 in start_order(script, jobs, "a")[:4]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("limits", [(), (LimitSpec("mail()", 7),)], ids=["plain", "limited"])
 @pytest.mark.parametrize("killed", variants(["bc", "cb"], in_ci=["bc"]))
 def test_jobs_of_killed_workers_keep_their_order(killed: str, limits: tuple[LimitSpec, ...]) -> None:

@@ -54,6 +54,7 @@ def expect_quorum_only_on(script: Script, names: str) -> None:
     script.expect(with_quorum(script) == names, f"P9: the nodes with a quorum are {with_quorum(script)!r}")
 
 
+@pytest.mark.slow
 @with_and_without_quorum
 def test_cancelled_job_does_not_run_after_a_reload_of_the_smaller_side(quorum: int) -> None:
     script = form("abmno", quorum, journals=True)
@@ -67,6 +68,7 @@ def test_cancelled_job_does_not_run_after_a_reload_of_the_smaller_side(quorum: i
     script.expect(not script.runs_of(job), "P9: a cancelled job has run", job)
 
 
+@pytest.mark.release
 @with_and_without_quorum
 @pytest.mark.parametrize("after_s", variants([0, 4], in_ci=[4]))
 def test_repeated_reloads_give_the_smaller_side_no_quorum(quorum: int, after_s: int) -> None:
@@ -80,6 +82,7 @@ def test_repeated_reloads_give_the_smaller_side_no_quorum(quorum: int, after_s: 
     expect_quorum_only_on(script, "mno")
 
 
+@pytest.mark.release
 @with_and_without_quorum
 def test_reload_of_one_worker_at_a_time_gives_the_newer_half_no_quorum(quorum: int) -> None:
     script = form("mnab", quorum)
@@ -92,6 +95,7 @@ def test_reload_of_one_worker_at_a_time_gives_the_newer_half_no_quorum(quorum: i
     script.expect(not {*with_quorum(script)} & {*HOST_A}, "P9: the newer half has a quorum")
 
 
+@pytest.mark.release
 def test_partition_during_a_reload_leaves_the_quorum_with_the_larger_side() -> None:
     script = form("abmno", 3)
     start(script, "cd")
@@ -100,6 +104,7 @@ def test_partition_during_a_reload_leaves_the_quorum_with_the_larger_side() -> N
     expect_quorum_only_on(script, "mno")
 
 
+@pytest.mark.release
 @with_and_without_quorum
 def test_earlier_reload_leaves_a_host_no_further_votes(quorum: int) -> None:
     script = form("abmno", quorum)
@@ -113,6 +118,7 @@ def test_earlier_reload_leaves_a_host_no_further_votes(quorum: int) -> None:
     expect_quorum_only_on(script, "mno")
 
 
+@pytest.mark.release
 @with_and_without_quorum
 def test_larger_side_keeps_its_quorum_through_a_reload(quorum: int) -> None:
     script = form("abmno", quorum)
@@ -132,6 +138,7 @@ def test_cluster_on_one_host_gets_its_quorum_back_after_kills(quorum: int) -> No
     expect_quorum_only_on(script, "abc")
 
 
+@pytest.mark.release
 def test_killed_member_keeps_its_vote_for_a_successor() -> None:
     script = form("abmno", 3)
     script.kill(WEB["o"])
@@ -142,6 +149,7 @@ def test_killed_member_keeps_its_vote_for_a_successor() -> None:
     expect_quorum_only_on(script, "mnp")
 
 
+@pytest.mark.release
 @with_and_without_quorum
 def test_new_host_replaces_one_that_has_failed_silently(quorum: int) -> None:
     script = form("mnoab", quorum)

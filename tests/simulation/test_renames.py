@@ -80,6 +80,7 @@ PERIODIC = {
 """Periodic tasks, with the time between the starts of two runs that take 3 s."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase_s", variants([1, 5], in_ci=[5]), ids=["during a run", "between runs"])
 @pytest.mark.parametrize("first", [pytest.param("a", marks=pytest.mark.release), "b"])
 @pytest.mark.parametrize("kind", variants(PERIODIC, in_ci=["interval"]))
@@ -110,6 +111,7 @@ def test_run_under_the_old_name_delays_the_next_run() -> None:
     assert rename.gaps_s() == [25 + PERIOD_S]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fault", variants(["kill", "stop"], in_ci=["kill"]))
 def test_restart_with_the_new_code_continues_the_schedule(fault: str) -> None:
     rename = Rename(SimTask(TaskSpec("old", frequency_ms=50_000, run_on_start=True), run_ms=(10, 10)))
@@ -140,6 +142,7 @@ def test_stopped_schedule_stays_stopped_and_starts_by_either_name() -> None:
     assert len(script.runs) == count
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first", variants(["a", "b"], in_ci=["a"]))
 def test_both_names_share_a_limit_and_an_order_during_a_deploy(first: str) -> None:
     limit = LimitSpec("old()", running=1, in_order=True)
@@ -176,6 +179,7 @@ def test_pause_applies_to_both_names_and_outlasts_the_old_one() -> None:
     assert len(script.runs) == 2
 
 
+@pytest.mark.release
 def test_job_that_is_held_after_a_restart_runs_under_the_new_code() -> None:
     rename = Rename(SimTask(TaskSpec("old")))
     script = rename.script
@@ -198,6 +202,7 @@ def schedules_and_missing(script: Script, name: str) -> tuple[list[str], list[st
     return [schedule.task for schedule in status.schedules], status.missing
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("last", variants(["a", "b"], in_ci=["a"]))
 def test_schedule_runs_on_the_old_code_while_the_last_new_node_drains(last: str) -> None:
     old, busy = SimTask(TaskSpec("old", frequency_ms=2_000, fixed_rate=True)), SimTask(TaskSpec("busy"), (8_000, 8_000))
@@ -216,6 +221,7 @@ def test_schedule_runs_on_the_old_code_while_the_last_new_node_drains(last: str)
     assert schedules_and_missing(script, other) == (["old"], [])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", variants(["rolling", "restart"], in_ci=["rolling"]))
 @pytest.mark.parametrize("kind", variants(["interval", "cron"], in_ci=["interval"]))
 def test_removed_periodic_task_leaves_no_run_and_stays_due(kind: str, method: str) -> None:
@@ -298,6 +304,7 @@ def test_job_with_the_new_name_follows_pauses_of_the_old_code(scope: str) -> Non
     assert len(script.runs) == 1 + (scope == "all")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.release) for seed in range(3, 45)]])
 def test_periodic_task_runs_once_per_period_through_random_deploys_and_faults(seed: int) -> None:
     rng = Random(seed)

@@ -47,6 +47,7 @@ def test_unstarted_job_runs_once_its_primary_has_returned(primary_returns_first:
     script.finish()
 
 
+@pytest.mark.release
 def test_retry_is_not_reserved_for_the_former_primary() -> None:
     task = FailsOnce(ONCE.spec, run_ms=(20_000, 20_000))
     script = Script(*"abc", tasks=[task], workers=0)

@@ -56,6 +56,7 @@ def new_jobs(script: Script, count: int) -> list[tuple[JobId, bytes]]:
 # --- one node ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_resent_enqueue_request_is_accepted_even_if_the_task_was_removed_meanwhile() -> None:
     script = single_node(SLOW, QUICK)
     first = Enqueue("slow", new_jobs(script, 1))
@@ -79,6 +80,7 @@ def test_periodic_task_continues_if_its_schedule_is_restarted_during_a_run() -> 
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first", variants(["all", "quick"], in_ci=["all"]))
 def test_broadcasts_and_ordinary_jobs_share_a_single_worker_fairly(first: str) -> None:
     script = single_node(BROADCAST, QUICK)
@@ -162,6 +164,7 @@ def test_job_is_not_repeated_when_its_owner_returns_after_days() -> None:
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)
 
 
+@pytest.mark.release
 def test_owner_with_a_full_disk_and_a_returning_owner_agree_on_one_owner() -> None:
     script = Script("a", "b", "c", tasks=[QUICK])
     script.form_cluster("a", "b", "c")
@@ -207,6 +210,7 @@ def test_late_join_request_of_the_previous_process_does_not_stop_its_successor()
     script.expect(not successor.has_exited, "P6: a healthy node has stopped")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "order", variants(["all at once", "worker restarts", "backup returns last"], in_ci=["all at once"])
 )
@@ -275,6 +279,7 @@ def test_finished_job_is_not_repeated_after_its_log_was_forgotten(monkeypatch: p
     script.expect(len(script.runs_of(job)) == 1, "P9: a finished job ran again", job)
 
 
+@pytest.mark.release
 def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_member() -> None:
     script = Script(*"abcde", tasks=[QUICK], limits=Limits(majority=True, quorum=2), workers=0)
     for name in "abc":
@@ -334,6 +339,7 @@ def test_node_that_stops_during_a_takeover_reports_the_jobs_of_its_replica() -> 
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_handed_off_first", variants([False, True], in_ci=[True]))
 def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_handed_off_first: bool) -> None:
     limit = LimitSpec("hourly", starts=1, per_ms=3_600_000)
@@ -357,6 +363,7 @@ def test_job_that_never_started_does_not_use_up_its_rate_after_a_handoff(is_hand
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("starts", variants([1, 20], in_ci=[20]))
 def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None:
     task = SimTask(TaskSpec("rated", limits=(LimitSpec("rated()", starts=starts, per_ms=1_000),)), run_ms=(10, 10))
@@ -379,6 +386,7 @@ def test_rate_holds_when_the_backup_of_the_owner_is_cut_off(starts: int) -> None
     script.expect({started.run.attempt for started in script.runs} == {1}, "P2: a returned job has used an attempt")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("ending", variants(["resumes", "restarts", "operator"], in_ci=["resumes"]))
 def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(ending: str) -> None:
     task = FailsOnce(TaskSpec("once", once=True), run_ms=(15_000, 15_000))

@@ -34,6 +34,7 @@ def regression_result(seed: int) -> SeedResult:
     return run_seed(seed, "none", features=())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds_by_tier(SEEDS, quick=1))
 def test_random_simulation_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""

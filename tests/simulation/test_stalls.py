@@ -42,6 +42,7 @@ def resume(script: Script, names: str) -> None:
         script.node(name).loop.wake_up()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", variants(["c", "cd"], in_ci=["c"]), ids=["alone", "with a sibling"])
 def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: str) -> None:
     script = cluster("abcd", workers="c")
@@ -64,6 +65,7 @@ def test_frozen_worker_does_not_start_an_assignment_that_was_cancelled(frozen: s
     script.finish()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("primary", variants(["a", "c"], in_ci=["a"]), ids=["of another node", "of its own shard"])
 def test_frozen_worker_does_not_start_a_prefetched_job_that_was_cancelled(primary: str) -> None:
     script = cluster("abc", workers="c")
@@ -123,6 +125,7 @@ def test_run_that_succeeds_on_a_resumed_primary_outranks_its_cancellation(monkey
     assert script.call("a", AwaitResult(job)).outcome.status is Status.SUCCEEDED
 
 
+@pytest.mark.release
 def test_frozen_siblings_wait_for_a_peer_that_has_restarted_meanwhile() -> None:
     script = Script(*"abc", tasks=[QUICK], limits=Limits(backups=2))
     script.form_cluster(*"abc")

@@ -243,6 +243,7 @@ ORDERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("kills", variants([0, 2], in_ci=[2]))
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 100)]])
@@ -297,6 +298,7 @@ FOUND = {
 ONE_OF_EACH_KIND = {(kills, order): name for name, (_, kills, order) in FOUND.items()}.values()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", variants(FOUND, in_ci=ONE_OF_EACH_KIND))
 def test_order_that_once_repeated_a_job(name):
     seed, kills, order = FOUND[name]

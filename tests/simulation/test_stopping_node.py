@@ -33,6 +33,7 @@ def stop_with_backlog(script, names, *, will_restart=False):
     return jobs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_jobs_that_cannot_restart_wait_in_the_journal(names):
     script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)
@@ -65,6 +66,7 @@ def test_prefetched_job_goes_to_the_next_node(task):
     assert [started.node for started in script.runs_of(job)] == ["a"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_servers_leave_their_ready_jobs_in_the_journal(names):
     script = Script(*names, tasks=TASKS, limits=DEFAULT_JOURNAL)

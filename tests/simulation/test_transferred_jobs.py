@@ -78,6 +78,7 @@ def test_transferred_job_stays_cancelled_when_an_older_copy_has_cancelled_it() -
     script.expect(script.has_succeeded(kept), "P1: an accepted job never ran", kept)
 
 
+@pytest.mark.release
 def test_job_that_a_killed_node_transfers_from_its_old_journal_stays_finished() -> None:
     script = Script("a", "b", tasks=[QUICK], workers=0)
     script.form_cluster("a", "b")
@@ -96,6 +97,7 @@ def test_job_that_a_killed_node_transfers_from_its_old_journal_stays_finished() 
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_finished", variants([False, True], in_ci=[True]))
 def test_older_copy_does_not_run_a_job_that_the_owner_has_received(has_finished: bool) -> None:
     script = Script("owner", "a", "b", tasks=[QUICK], workers=0)
@@ -122,6 +124,7 @@ def test_older_copy_does_not_run_a_job_that_the_owner_has_received(has_finished:
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.release
 def test_no_job_is_dropped_when_the_record_of_transfers_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transferred, "TRANSFERRED_MAX_COUNT", 2)
     script, jobs = transfer_after_a_takeover(5)

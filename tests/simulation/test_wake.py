@@ -44,6 +44,7 @@ def test_woken_job_stays_due_at_its_next_primary(fault: str) -> None:
     run_on(script, "b", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("side", variants(["a", "b"], in_ci=["a"]))
 def test_merge_prefers_the_woken_copy(side: str) -> None:
     script = Script("a", "b", tasks=[QUICK], workers=0)

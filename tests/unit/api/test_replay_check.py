@@ -83,6 +83,7 @@ def program(calls, shape, first):
     return [job_task(lambda: asyncio.gather(*map(branch, "ab")) if shape == "parallel" else branch("a")), child]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["coroutine", "plain", "parallel", "message", "child"])
 async def test_only_changed_code_is_listed_and_no_step_runs(file, shape):
     job_id = await export(file, *program([], shape, "parse"))

@@ -40,6 +40,7 @@ def test_time_without_a_utc_offset_is_read_as_local_time() -> None:
     assert parse("enqueue", "t", "--at", "2030-01-31T12:00:00Z").run_at == at.replace(tzinfo=UTC)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [

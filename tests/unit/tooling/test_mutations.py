@@ -13,6 +13,7 @@ LEAST_COUNT = 25
 GUARANTEES = {f"P{number}" for number in (*range(1, 8), 9)}  # The fuzz tests cover P8.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LINES)
 def test_every_mutation_can_be_applied_to_the_current_source_code(name: str) -> None:
     file, text = mutated_source(LINES[name])
@@ -77,6 +78,7 @@ def test_command_fails_if_a_mutation_is_not_detected(
     assert summary == "0 of 1 caught"
 
 
+@pytest.mark.release
 def test_mutation_that_crashes_the_simulator_fails_the_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -66,6 +66,7 @@ def test_git_revision_is_empty_outside_a_git_repository(tmp_path: Path, monkeypa
     assert soak.commit() == "v7"
 
 
+@pytest.mark.release
 def test_soak_ends_when_time_is_up(capsys: pytest.CaptureFixture[str]) -> None:
     assert soak.soak(0, 5, 1, {"good": lambda seed, jobs: python_trial("print('fine')")}) == 0
     assert len(capsys.readouterr().out.splitlines()) == 1

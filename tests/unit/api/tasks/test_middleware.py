@@ -186,6 +186,7 @@ def greets_in_child() -> tuple[str, dict[str, str]]:
     return LANGUAGE.get(), zhero.current().headers
 
 
+@pytest.mark.release
 def test_job_in_a_child_process_sees_the_context_variables_of_the_caller() -> None:
     async def main() -> None:
         async with TestNode([greets_in_child]):

@@ -136,6 +136,7 @@ async def resolve(subject: Any) -> Any:
     return await subject if inspect.isawaitable(subject) else subject
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor", EXECUTORS)
 @pytest.mark.parametrize("decorator", DECORATORS, ids=lambda item: item.__name__)
 @pytest.mark.parametrize("form", [item for item in FORMS if "generator" not in item])

@@ -183,6 +183,7 @@ def test_damaged_journal_keeps_only_the_appends_before_the_gap() -> None:
     assert rebuild_shard(replace(segment, is_damaged=True), Limits()).jobs.record_of(job).checkpoint == FIRST
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kinds", [(JOB_SLEEPING, JOB_WAITING), (JOB_WAITING, JOB_SLEEPING)])
 @pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_merge_keeps_one_record_with_its_suspension(owner: str, kinds: tuple[str, str]) -> None:

@@ -1,5 +1,7 @@
 """The job counters and the list of deaths when a member dies or is cut off."""
 
+import pytest
+
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero._model.schema.requests import ClusterStatus, GetStats, GetStatus, Stats
 
@@ -32,6 +34,7 @@ def test_every_member_reports_the_counts_of_a_dead_one() -> None:
     assert [(succeeded(peer), deaths(peer)) for peer in (b, a)] == [(7, ["c"])] * 2
 
 
+@pytest.mark.release
 def test_member_that_rejoins_is_counted_once_and_is_not_dead() -> None:
     cluster, a, b = cluster_with_finished_jobs()
     cluster.cut("a", "c")

@@ -137,6 +137,7 @@ def test_node_that_returns_from_a_partition_stops_its_runs():
     assert not b.engine._parts.worker.assignments.in_flight
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 @pytest.mark.parametrize("then", variants(["replace", "again"], in_ci=["replace"]))
 def test_later_call_that_replaces_an_erased_job_in_a_partition_stays(then, owner):

@@ -52,6 +52,7 @@ def change(peer: Peer, action, name: str) -> None:
     assert peer.ask_and_wait(request_call(ScheduleRequest(action, record), peer.cluster.new_id())).jobs
 
 
+@pytest.mark.slow
 @with_any_clock
 @pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_cut_off_node_loses_only_its_earlier_jobs(offset_ms, owner):
@@ -65,6 +66,7 @@ def test_cut_off_node_loses_only_its_earlier_jobs(offset_ms, owner):
     assert stored(cluster) == {*later}
 
 
+@pytest.mark.release
 @with_any_clock
 def test_answering_members_lose_every_earlier_job(offset_ms):
     cluster, a, b = pair(offset_ms)
@@ -149,6 +151,7 @@ def test_later_outbox_row_stays_although_its_writer_has_a_slow_clock(behind_ms):
     assert stored(cluster) == {job}
 
 
+@pytest.mark.release
 @with_any_clock
 @pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 @pytest.mark.parametrize("by_id", variants([True, False], in_ci=[True]))
@@ -176,6 +179,7 @@ def test_later_arguments_of_a_unique_job_stay(offset_ms, owner, by_id):
     assert not stored(cluster)
 
 
+@pytest.mark.release
 @with_any_clock
 @pytest.mark.parametrize("owner", variants(["a", "b"], in_ci=["a"]))
 def test_cut_off_node_loses_only_its_earlier_schedules(offset_ms, owner):

@@ -168,6 +168,7 @@ def test_copy_of_a_discarded_job_does_not_end_the_next_job_after_a_merge_in_part
     assert len(cluster.runs_of([next_keyed_id(FIRST)])) == 1
 
 
+@pytest.mark.release
 def test_id_refers_to_its_third_job_after_a_merge_in_parts_has_brought_the_second():
     cluster = form_cluster("a", "b", "c", limits=Limits(at_once_count=2, chunk_bytes=100))
     owner = owner_of(cluster)

@@ -80,6 +80,7 @@ class History:
         raise AssertionError(f"{call} was answered with {answer}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 31, 199, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(200, 300)]]
 )

@@ -27,6 +27,7 @@ from zhero._model.schema.requests import (
 from zhero._model.schema.values import TaskSpec
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [Refused(Refusal.TOO_LARGE, "the answer is too large to send"), ActionResult(True)])
 @pytest.mark.parametrize("call", [GetStatus(), GetStats(), CountJobs(), ListJobs(), BeginExport(1), FindJob], ids=repr)
 def test_unusable_reply_counts_as_a_missing_one(call: Any, answer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,6 +87,7 @@ def test_status_lists_a_cron_run_as_late_only_after_the_next_time_has_passed() -
         ]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_recovery_node", variants([True, False], in_ci=[True]))
 def test_returning_copy_of_a_shard_is_not_counted_again(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", "b", "c", slots=0, disks=True)

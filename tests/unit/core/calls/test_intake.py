@@ -192,6 +192,7 @@ def test_member_with_another_disk_receives_no_entry_of_the_intake():
     assert sorted(started(cluster, jobs)) == jobs
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("reads_intake", variants([False, True], in_ci=[True]))
 @pytest.mark.parametrize("limits", [Limits(jobs_max=200), Limits(jobs_max_bytes=2_000)])
 def test_queue_is_full_after_as_many_jobs_as_without_the_intake(limits, reads_intake):

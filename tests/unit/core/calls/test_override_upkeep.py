@@ -92,6 +92,7 @@ def clusters() -> tuple[Cluster, Cluster]:
     return cluster_with(FEW), cluster_with(MANY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "action", variants([run_jobs, be_idle, ask_for_status, pause_and_deploy, change_one_key], in_ci=[run_jobs])
 )

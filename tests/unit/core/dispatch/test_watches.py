@@ -69,6 +69,7 @@ def test_watch_is_not_lost_with_the_primary(departure) -> None:
     assert c.replies[ref] == CHANGED
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_cancelled", variants([True, False], in_ci=[True]))
 def test_wait_for_the_next_run_of_a_schedule_ends_although_its_owner_was_cut_off(is_cancelled) -> None:
     cluster = form_cluster("a", "b", "c", specs=(TaskSpec("report", frequency_ms=90_000),))

@@ -107,6 +107,7 @@ def test_interrupted_job_counts_toward_the_concurrency_limit_until_it_stops():
     assert a.outcomes([first, second]) == {"succeeded": 2}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_thread", variants([True, False], in_ci=[True]))
 def test_graceful_stops_do_not_count_as_retries_or_crashes(is_thread):
     cluster = form_cluster("web", slots=0)

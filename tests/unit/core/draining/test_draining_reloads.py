@@ -91,7 +91,7 @@ def reload_under_load(seed, max_gap_ms):
     ("seed", "max_gap_ms"),
     # With the shorter gap, jobs are still waiting when the last old worker stops.
     [
-        *seeds_by_tier((0, 1, 2, 23, 42, 51, 71, 90, 97, 98), 500, quick=1, slow=3),
+        *seeds_by_tier((0, 1, 2, 23, 42, 51, 71, 90, 97, 98), 500, quick=1),
         *seeds_by_tier((1009, 1039, 1051), 120, slow=1),
     ],
 )

@@ -47,6 +47,7 @@ def messages(cluster, kind):
     return [message for frame in cluster.frames for message in frame.reliable if type(message) is kind]
 
 
+@pytest.mark.slow
 def test_steady_load_needs_no_frames_besides_those_of_the_enqueues():
     cluster, primary, _ = two_nodes()
     stream(cluster, primary, 20)
@@ -59,6 +60,7 @@ def test_steady_load_needs_no_frames_besides_those_of_the_enqueues():
     assert len(messages(cluster, AssignJobs)) <= COUNT // BATCH_MS + maintenance_count
 
 
+@pytest.mark.release
 def test_every_job_starts_once_and_soon_after_its_enqueue():
     cluster, primary, _ = two_nodes()
     enqueued = stream(cluster, primary, COUNT)
@@ -71,6 +73,7 @@ def test_every_job_starts_once_and_soon_after_its_enqueue():
     assert len(primary.engine.status.shards.own.shard) == 0
 
 
+@pytest.mark.release
 def test_postponed_entries_reach_the_backup_and_the_journal_when_the_load_ends():
     cluster, primary, backup = two_nodes()
     stream(cluster, primary, COUNT)
@@ -102,6 +105,7 @@ def test_other_load_is_not_delayed(count, gap_ms):
     assert not postpones_work(cluster, primary, count, gap_ms)
 
 
+@pytest.mark.release
 def test_nothing_is_delayed_while_a_caller_waits_for_a_result():
     cluster, primary, worker = two_nodes()
     assert postpones_work(cluster, primary, COUNT)
@@ -125,6 +129,7 @@ def enqueue_in_turn(cluster, peer, count, pause_ms):
     return enqueued
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay_ms", variants([2, 4, 8], in_ci=[4]))
 def test_busy_host_still_assigns_jobs_in_batches(delay_ms):
     cluster, primary, _ = two_nodes()

@@ -458,6 +458,7 @@ def test_shutdown_request_or_response_message_from_a_client_is_a_protocol_violat
     assert isinstance(node.ask(mail(A)), Accepted)
 
 
+@pytest.mark.release
 def test_random_client_requests_never_make_the_engine_raise() -> None:
     rng = random.Random(5)
     node = Node(MAIL, CLEAN, TICK, capacity=2, limits=Limits(waiters_max_count=3, jobs_max=20))

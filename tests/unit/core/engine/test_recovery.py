@@ -195,6 +195,7 @@ def test_custom_id_is_remembered_across_a_crash() -> None:
     assert len(cluster.runs_of([JobId(5)])) == 1
 
 
+@pytest.mark.release
 def test_large_backlog_survives_compactions_and_crashes() -> None:
     cluster = single_node_cluster(run_duration_ms=1)
     node = cluster.peers["a"]
@@ -249,6 +250,7 @@ def assert_all_succeed(cluster: Cluster, peer: Peer, jobs: list[JobId]) -> None:
     assert peer.outcomes(jobs, 60_000) == {"succeeded": len(jobs)}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("order", variants(["abc", "cab", "bca"], in_ci=["abc"]))
 def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=30, disks=True, specs=(TICK,))
@@ -340,6 +342,7 @@ def test_node_waits_for_its_former_peers_after_every_restart() -> None:
     assert node.outcomes(jobs) == {"succeeded": 3}
 
 
+@pytest.mark.release
 def test_shard_that_was_taken_over_has_one_primary_after_a_full_restart() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=400, disks=True)
     jobs = cluster.peers["a"].put("t", 40)
@@ -383,6 +386,7 @@ def test_recovered_shards_stay_inactive_if_the_node_shuts_down_while_joining() -
     assert [log.name for log in a.engine.status.shards if log.role is not Role.SERVING] == ["own", "delayed"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("early", "late"), ["bc", "cb"])
 @pytest.mark.parametrize("apart_ms", variants([0, 3_000, 20_000], in_ci=[3_000]))
 def test_failover_uses_only_the_newest_of_two_replicas(early: str, late: str, apart_ms: int) -> None:
@@ -458,6 +462,7 @@ def test_all_jobs_succeed_after_a_partition_gives_one_shard_two_primaries(
     assert is_idle(cluster)
 
 
+@pytest.mark.release
 def test_jobs_of_a_killed_node_succeed_whether_it_restarts_early_or_late() -> None:
     for away_ms in (5, 300, 3_000):
         cluster = form_cluster("a", "b", "c", run_duration_ms=300, disks=True)

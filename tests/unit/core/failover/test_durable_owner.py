@@ -113,6 +113,7 @@ def fill_disk(peer: Peer) -> None:
     peer.do(partial(peer.engine.disk.handle_persist_failed, DiskFault.FULL, "no space"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("full_count", variants([1, 2], in_ci=[2]))
 def test_owner_whose_disk_is_full_hands_off_to_a_member_with_space(full_count: int) -> None:
     cluster = deployment(web_has_journal=True)
@@ -192,6 +193,7 @@ def test_durable_nodes_keep_all_jobs_when_the_others_scale_to_zero() -> None:
     assert (job_count(cluster), left_behind(cluster)) == (30, 0)
 
 
+@pytest.mark.release
 def test_durable_nodes_keep_all_jobs_through_a_crash_loop() -> None:
     cluster = deployment(web_has_journal=False)
     for name in (*WEB, *DISKS):
@@ -237,6 +239,7 @@ def test_node_without_a_successor_stops_in_time_and_reports_the_jobs_in_its_jour
     assert job_count(cluster) == 20
 
 
+@pytest.mark.release
 def test_nodes_with_undeclared_lasting_journals_keep_their_jobs_when_all_stop() -> None:
     cluster = Cluster()
     add_node(cluster, "no-journal")

@@ -72,6 +72,7 @@ def status(peer: Peer, task: str = "t") -> Status:
     return peer.ask_and_wait(AwaitResult(keyed_id(task, "visit")), 200_000).outcome.status
 
 
+@pytest.mark.slow
 @both_directions
 @pytest.mark.parametrize("limits", variants([None, SMALL_PARTS], in_ci=[None]), ids=["whole", "parts"])
 @pytest.mark.parametrize("cancel_count", variants([1, 3], in_ci=[3]))
@@ -89,6 +90,7 @@ def test_job_of_the_other_side_runs(owner_cancels: bool, limits: Limits, cancel_
     assert canceller.ask_and_wait(visit("again", task)).existed
 
 
+@pytest.mark.release
 @both_directions
 def test_equal_arguments_do_not_make_a_job_a_copy(owner_cancels: bool):
     cluster, canceller, keeper = split(owner_cancels)
@@ -111,6 +113,7 @@ def test_handle_reports_a_success_before_the_merge(owner_cancels: bool, earlier_
     assert (status(keeper), texts(cluster)) == (Status.SUCCEEDED, ["kept"])
 
 
+@pytest.mark.release
 @both_directions
 def test_running_job_of_the_other_side_finishes(owner_cancels: bool):
     cluster, canceller, keeper = split(owner_cancels)
@@ -149,6 +152,7 @@ def test_cancelled_run_that_outlasts_the_merge_spares_the_other_job(owner_cancel
     assert (status(keeper), texts(cluster)) == (Status.SUCCEEDED, ["kept"])
 
 
+@pytest.mark.release
 @both_directions
 def test_cancelled_workflow_with_a_running_step_spares_the_other_workflow(owner_cancels: bool):
     cluster, canceller, keeper = split(owner_cancels)
@@ -160,6 +164,7 @@ def test_cancelled_workflow_with_a_running_step_spares_the_other_workflow(owner_
     assert (status(keeper, WORKFLOW_TASK), texts(cluster)) == (Status.SUCCEEDED, ["kept", "kept"])
 
 
+@pytest.mark.release
 @both_directions
 @pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]))
 def test_two_unfinished_jobs_become_one(owner_cancels: bool, is_cancelled: bool):

@@ -221,6 +221,7 @@ def test_result_request_that_arrives_together_with_a_handoff_is_answered(
     assert answer.outcome.status is Status.SUCCEEDED
 
 
+@pytest.mark.release
 def test_no_job_is_lost_or_repeated_when_nodes_leave_in_sequence() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=200, specs=(TICK,))
     jobs = [job for peer in living(cluster) for job in peer.put("t", 50)]
@@ -306,6 +307,7 @@ def test_last_backup_of_a_shard_waits_for_a_replacement_before_leaving_the_clust
     assert third.outcomes(jobs) == {"succeeded": count}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("other", variants([0, 1], in_ci=[1]))
 def test_replica_moves_to_the_remaining_node_when_two_nodes_leave(other: int) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=3_000)
@@ -620,6 +622,7 @@ def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int
     assert isinstance(behind.replies.get(ref), Refused)
 
 
+@pytest.mark.release
 def test_job_enqueued_on_both_sides_of_a_partition_runs_once() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     partition(cluster, "a", "b")
@@ -636,6 +639,7 @@ def test_job_enqueued_on_both_sides_of_a_partition_runs_once() -> None:
         assert peer.outcomes([job]) == {"succeeded": 1}
 
 
+@pytest.mark.release
 def test_network_partition_causes_at_most_one_extra_run_of_a_long_job() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=40_000)
     a = cluster.peers["a"]
@@ -669,6 +673,7 @@ def test_running_jobs_are_not_restarted_when_a_partition_heals(half: str) -> Non
     assert live_jobs(cluster) == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("first", [("a", "d"), ("b", "d"), ("b", "c")])
 def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[str, str]) -> None:
     """A shard may reach a member before its workers do, and its second move may be announced before its first."""
@@ -709,6 +714,7 @@ def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
     assert live_jobs(cluster) == 0
 
 
+@pytest.mark.release
 def test_broadcast_runs_once_on_each_member_while_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=300)
     partition(cluster, "a", "d")
@@ -723,6 +729,7 @@ def test_broadcast_runs_once_on_each_member_while_a_partition_heals() -> None:
         assert sorted(started.peer for started in cluster.runs_of(parts)) == list(side)
 
 
+@pytest.mark.release
 def test_rejoined_worker_stops_jobs_that_were_reassigned() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=60_000)
     a, b, _ = cluster.peers.values()
@@ -755,6 +762,7 @@ def test_schedule_can_be_stopped_after_a_network_partition_heals() -> None:
     assert len(occurrences(cluster)) == before
 
 
+@pytest.mark.release
 def test_member_rejoining_three_times_loses_no_jobs() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=200)
     jobs: list[JobId] = []
@@ -789,6 +797,7 @@ def test_handoffs_in_a_cycle_of_running_nodes_end(order: str) -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
+@pytest.mark.release
 def test_flapping_link_causes_no_failover() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300)
     jobs: list[JobId] = []
@@ -831,6 +840,7 @@ def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead(monkeyp
     assert not any(part in peer.engine.status.shards.own.shard for peer in (a, b))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("task", variants(["brief", "brief_all"], in_ci=["brief"]))
 def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(task: str) -> None:
     specs = (TaskSpec("brief", result_ttl_ms=0), TaskSpec("brief_all", scope="all", result_ttl_ms=0))
@@ -1025,6 +1035,7 @@ def has_offer(peer: Peer) -> bool:
     return bool(peer.engine._parts.placement.offers.pending)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_recovery_node", variants([True, False], in_ci=[True]))
 def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(is_recovery_node: bool) -> None:
     cluster = form_cluster("a", run_duration_ms=5, disks=True)

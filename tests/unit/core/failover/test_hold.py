@@ -74,6 +74,7 @@ def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(
     assert live_jobs(returned, last) == 0
 
 
+@pytest.mark.release
 def test_cluster_that_was_only_switched_off_resumes_all_jobs() -> None:
     cluster = form_cluster("a", disks=True, specs=SPECS)
     first = churn(cluster, cluster.peers["a"])
@@ -137,6 +138,7 @@ def test_retry_of_a_lost_job_keeps_its_due_time() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
+@pytest.mark.release
 def test_retry_of_a_lost_workflow_step_waits_for_the_earlier_steps() -> None:
     cluster = form_cluster("a", "b", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)

@@ -60,6 +60,7 @@ def run_counts(cluster: Cluster, jobs: list[JobId]) -> Counter[JobId]:
     return Counter(item.run.job for item in cluster.runs_of(jobs))
 
 
+@pytest.mark.slow
 def test_successor_moves_the_delayed_jobs_out_of_its_replica() -> None:
     cluster = form("a", "b")
     _, successor, jobs = stop_owner(cluster)
@@ -73,6 +74,7 @@ def test_successor_moves_the_delayed_jobs_out_of_its_replica() -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 def test_large_delayed_shard_goes_to_the_member_that_has_its_replica() -> None:
     cluster = form("a", "b", "c", "d", "e")
     for _ in range(3):
@@ -92,6 +94,7 @@ def test_successor_accepts_a_job_before_the_last_part() -> None:
     assert delayed_count(successor) < COUNT
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 @pytest.mark.parametrize(
     "event", variants(["source dies", "successor dies", "source's deadline", "successor stops"], in_ci=["source dies"])
@@ -117,6 +120,7 @@ def test_job_that_has_not_arrived_can_be_cancelled() -> None:
     assert run_counts(cluster, jobs) == Counter(jobs[:-1])
 
 
+@pytest.mark.release
 def test_custom_id_of_a_job_that_has_not_arrived_is_taken() -> None:
     cluster, job = form("a", "b"), keyed_id("t", "invoice")
     call = Enqueue("t", [(job, PARAMS)], delay_ms=DELAY_MS + 1_000, keyed=True, key="invoice")

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+import pytest
+
 from tests.support.engine_cluster import ONCE, Cluster, Peer, form_cluster
 from zhero._model.schema.events import JobFinished, UnconfirmedRunsHeld
 from zhero._model.schema.gossip import MemberUpdates
@@ -140,6 +142,7 @@ def test_member_that_rejoins_is_not_assumed_to_have_crashed() -> None:
     assert member_list.has_stopped_for_certain(last)
 
 
+@pytest.mark.release
 def test_job_that_its_primary_finished_long_ago_is_not_reported_as_lost() -> None:
     cluster = form_cluster("a", "b", "c", limits=Limits(id_ttl_ms=1_000))
     successor, (job,) = taken_over(cluster, 1)

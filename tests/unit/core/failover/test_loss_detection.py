@@ -189,6 +189,7 @@ def test_shard_on_a_durable_disk_waits_for_its_journal() -> None:
     assert shown_by(a) == shown_by(returned) == []
 
 
+@pytest.mark.release
 def test_report_is_withdrawn_when_a_partition_heals() -> None:
     cluster = idle_cluster("abc", NO_BACKUPS)
     for peer in cluster.peers.values():

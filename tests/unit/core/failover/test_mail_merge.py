@@ -62,6 +62,7 @@ def cart_letters(cluster: Cluster) -> list[Letter]:
     return [] if record is None else [*record.mailbox]
 
 
+@pytest.mark.slow
 @both_directions
 def test_message_starts_a_new_job_if_a_merge_ends_the_one_that_it_has_started(is_owner_first: bool) -> None:
     cluster, first, second = split(is_owner_first)
@@ -73,6 +74,7 @@ def test_message_starts_a_new_job_if_a_merge_ends_the_one_that_it_has_started(is
     assert not first.events_of(MessagesUnread) + second.events_of(MessagesUnread)
 
 
+@pytest.mark.release
 @both_directions
 def test_message_that_a_merge_forwards_can_still_start_a_job(is_owner_first: bool) -> None:
     cluster, first, second = split(is_owner_first)

@@ -114,6 +114,7 @@ def test_new_owner_follows_the_silent_loss_of_all_replicas_before_an_enqueue_tim
     assert cluster.peers["c"].is_owner
 
 
+@pytest.mark.release
 def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     for one in "ab":
@@ -134,6 +135,7 @@ def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
+@pytest.mark.release
 def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):
@@ -238,6 +240,7 @@ def test_member_follows_the_remaining_owner_when_one_of_two_competing_owners_die
     assert ownership.owner == other.incarnation
 
 
+@pytest.mark.release
 def test_backup_that_returns_late_gives_the_old_delayed_queue_to_the_new_owner() -> None:
     cluster = form_cluster("a", "b", "c", disks=True)
     jobs = cluster.peers["a"].put("t", 3, delay_ms=30_000)

@@ -57,6 +57,7 @@ def run_counts(cluster: Cluster, jobs: list[JobId]) -> Counter[JobId]:
     return Counter(item.run.job for item in cluster.runs_of(jobs))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_jobs_start_before_the_last_part_and_run_once(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
@@ -66,6 +67,7 @@ def test_jobs_start_before_the_last_part_and_run_once(backups: int) -> None:
     assert held(source) == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_source_is_killed_between_two_parts(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
@@ -74,6 +76,7 @@ def test_source_is_killed_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_source_reaches_its_deadline_between_two_parts(backups: int) -> None:
     cluster, source, successor, jobs = begin_handoff(backups)
@@ -82,6 +85,7 @@ def test_source_reaches_its_deadline_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_successor_stops_between_two_parts(backups: int) -> None:
     cluster, _, successor, jobs = begin_handoff(backups)
@@ -91,6 +95,7 @@ def test_successor_stops_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([0, 1, 2], in_ci=[1]))
 def test_successor_is_killed_between_two_parts(backups: int) -> None:
     cluster, _, successor, jobs = begin_handoff(backups)
@@ -98,6 +103,7 @@ def test_successor_is_killed_between_two_parts(backups: int) -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backups", variants([1, 2], in_ci=[2]))
 def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, monkeypatch) -> None:
     monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
@@ -107,6 +113,7 @@ def test_killed_successor_causes_no_hold_while_the_source_answers(backups: int, 
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 def test_source_that_returns_after_unlisted_jobs_have_run_does_not_repeat_them(monkeypatch) -> None:
     monkeypatch.setattr("zhero._core.failover.shard_merge.MARKS_MAX_COUNT", 1)
     cluster, source, successor, jobs = begin_handoff(1, disks=True)
@@ -121,6 +128,7 @@ def test_source_that_returns_after_unlisted_jobs_have_run_does_not_repeat_them(m
     assert set(run_counts(cluster, jobs).values()) == {1}
 
 
+@pytest.mark.release
 def test_source_and_successor_are_killed_between_two_parts() -> None:
     cluster, source, successor, jobs = begin_handoff(2)
     cluster.kill(source.name)
@@ -141,6 +149,7 @@ def test_source_sends_its_remaining_chunks_before_it_leaves() -> None:
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_disks", variants([False, True], in_ci=[True]))
 def test_entries_just_before_the_offer_cause_no_new_snapshot(has_disks: bool) -> None:
     cluster = form_cluster("a", "b", limits=small_parts(1), slots=0, disks=has_disks)

@@ -615,6 +615,7 @@ def test_every_golden_file_belongs_to_a_type() -> None:
     }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("path", sorted(EARLIER.glob("*.bin")), ids=lambda path: path.stem)
 def test_frames_of_earlier_builds_decode_without_loss(path: Path) -> None:
     golden = path.read_bytes()

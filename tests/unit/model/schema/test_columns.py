@@ -33,6 +33,7 @@ HEADERS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(HEADERS, min_size=20, max_size=40))
 def test_headers_with_one_shared_part_are_restored_from_their_columns(headers: list[Header]) -> None:
     for part in set(map(shared_part, headers)):

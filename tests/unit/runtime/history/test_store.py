@@ -39,6 +39,7 @@ def test_old_rows_and_counts_are_deleted(tmp_path: Path) -> None:
         assert [item.at_s for item in store.series(Series(MINUTE_S, 0, NOW_S)).batch.periods] == times_s[2:]
 
 
+@pytest.mark.release
 def test_size_limit_holds_for_all_writers_and_failures_stay_longest(tmp_path: Path) -> None:
     with (
         closing(Store(tmp_path / "history", DAY_S, MIB)) as first,
@@ -80,6 +81,7 @@ def rows_with(store: Store, *statuses: str) -> list[Row]:
     return rows
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("failure", "order"), [("failed", 1), ("", -1)], ids=["endings last", "attempts first"])
 def test_successes_and_failures_each_keep_half_of_a_full_file(tmp_path: Path, failure: str, order: int) -> None:
     kinds = [("succeeded", 500), (failure, 20_000)][::order]

@@ -223,6 +223,7 @@ def test_frame_to_a_node_that_has_just_started_does_not_wait_for_a_reconnect(is_
     run(main)
 
 
+@pytest.mark.release
 def test_number_of_temporary_connections_is_limited() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Endpoint(1))

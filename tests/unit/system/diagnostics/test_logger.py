@@ -63,6 +63,7 @@ logging.config.dictConfig({"version": 1, "disable_existing_loggers": False,
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("setup", "seen"),
     [

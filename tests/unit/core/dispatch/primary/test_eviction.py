@@ -201,6 +201,7 @@ def test_workflow_fails_before_its_failed_jobs_fill_the_node_and_can_be_retried(
     assert decode(result_of(peer, flow).result) == [1] * 200
 
 
+@pytest.mark.release
 def test_results_that_cannot_fit_into_a_list_are_not_accumulated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zhero._core.dispatch.workflows.step_values.PAYLOAD_MAX_BYTES", 2_000_000)
     cluster = start_cluster("a", limits=Limits(payload_max_bytes=1_000_000))

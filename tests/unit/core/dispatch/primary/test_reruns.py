@@ -132,6 +132,7 @@ def make_suspects(pods: Pods, *tasks: str) -> list[JobId]:
     return jobs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hog",
     [
@@ -280,6 +281,7 @@ def check_deaths(pods: Pods, progress: Callable[[], None], *, delay_count: int, 
     assert (len(delays), pods.poisoned()) == (delay_count, ["hog"] * is_poisoned)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("offset", [None, 0], ids=["save", "append"])
 @pytest.mark.parametrize(
     ("after_ms", "growth", "recovers"),
@@ -303,6 +305,7 @@ def test_only_a_late_and_changed_checkpoint_resets_the_deaths(
     check_deaths(pods, save, delay_count=0 if recovers else 1 if is_resent else 2, is_poisoned=is_resent)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "delay_ms", "count", "recovers"),
     [
@@ -397,6 +400,7 @@ def wait_in_memory(pods: Pods, harmless_ms: int, *, until_deaths: int) -> None:
     raise AssertionError(f"only {len(pods.deaths_ms)} peers died")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("count", [1, 3])
 def test_job_survives_deaths_only_while_it_waits_in_memory(count: int) -> None:
     pods = Pods(count, disks=True, kills_after_ms=5_000)

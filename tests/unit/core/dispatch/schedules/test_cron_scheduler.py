@@ -325,6 +325,7 @@ def cron_cluster(*names: str) -> Cluster:
     return cluster
 
 
+@pytest.mark.release
 def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     cluster = cron_cluster("a", "b", "c", "d")
     for first in "ab":
@@ -343,6 +344,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     assert [item.run.number for item in cluster.started_runs] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
+@pytest.mark.release
 def test_no_cron_run_is_missed_when_several_owners_die_in_sequence() -> None:
     cluster = cron_cluster("a", "b", "c", "d")
     for minute in range(3):

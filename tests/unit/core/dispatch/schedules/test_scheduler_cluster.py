@@ -24,6 +24,7 @@ def owner(cluster: Cluster) -> Peer:
     return found
 
 
+@pytest.mark.slow
 def test_twenty_nodes_starting_together_share_one_schedule() -> None:
     cluster = Cluster()
     names = [f"n{number}" for number in range(20)]

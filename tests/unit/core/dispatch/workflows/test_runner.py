@@ -72,6 +72,7 @@ def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_owner() -> Non
     assert isinstance(owner.ask_and_wait(enqueue_call(cluster, *large)[1]), Accepted)
 
 
+@pytest.mark.release
 def test_workflow_that_processes_a_large_list_finishes_although_the_owner_dies() -> None:
     count = 3 * STEPS_PER_ITERATION + 1
 
@@ -102,6 +103,7 @@ def test_workflow_that_processes_a_large_list_finishes_although_the_owner_dies()
     assert len(first) < 1.2 * count
 
 
+@pytest.mark.release
 def test_workflow_continues_after_an_operator_retries_a_step_whose_outcome_is_unknown() -> None:
     cluster = form_cluster("a", "b", "c", specs=(FLOW,), run_duration_ms=30_000)
     owner = owner_of(cluster)

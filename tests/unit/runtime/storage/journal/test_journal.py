@@ -111,6 +111,7 @@ def shard_state(shard: Shard) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["process", "power"])
 @pytest.mark.parametrize("count", [10, 25_000])
 def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, count: int) -> None:
@@ -325,6 +326,7 @@ def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
         assert restored.queue.take(100, INCARNATION, {work_of(HEADER, {})}) == order
 
 
+@pytest.mark.release
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
     write_sample_journal(tmp_path, 60_000)
     assert chunks_count(tmp_path) > 1
@@ -428,6 +430,7 @@ def test_every_older_format_version_has_a_sample_journal_file() -> None:
     assert [file.stem for file in OLD] == [f"journal_{version}" for version in range(3, VERSION)]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("old", OLD, ids=lambda file: file.stem)
 def test_older_journal_is_migrated_without_loss(old: Path, tmp_path: Path) -> None:
     new = tmp_path / "new"
@@ -487,6 +490,7 @@ ROWS = [
 FORMS = [pytest.param(version, *row, id=f"{version}-{row[0]}") for version in range(3, VERSION + 1) for row in ROWS]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("version", "table", "number", "over"), FORMS)
 def test_journal_in_an_unknown_format_is_refused_and_left_unchanged(
     tmp_path: Path, version: int, table: str, number: str, over: str
@@ -542,6 +546,7 @@ def write_sample_journal(folder: Path, count: int = 20_000) -> bytes:
         return recorder.journal.node
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(20))
 def test_single_bit_corruption_is_reported_unless_all_jobs_are_intact(tmp_path: Path, seed: int) -> None:
     node = write_sample_journal(tmp_path)
@@ -561,6 +566,7 @@ def test_single_bit_corruption_is_reported_unless_all_jobs_are_intact(tmp_path: 
         assert (tmp_path / f"damaged-{NOW_MS + 10}" / DATABASE_FILE).exists()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gone", [True, False])
 def test_jobs_with_missing_or_corrupt_metadata_are_not_restored(tmp_path: Path, gone: bool) -> None:
     primary = JournaledPrimary()
@@ -677,6 +683,7 @@ def test_graceful_stop_is_no_power_failure_without_a_boot_id(tmp_path: Path, mon
         journal.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "boots"),
     [*((seed, ("first", "second")) for seed in range(10)), *enumerate(2 * [("", ""), ("", "second"), ("first", "")])],
@@ -730,6 +737,7 @@ def test_damaged_write_ahead_log_is_reported_after_a_process_crash(
         assert any("later transactions follow" in text for text in recorder.journal.damage)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("offset", [0, 8, 16, 100])  # offsets of page number, salt, checksum and page data
 def test_corruption_in_the_middle_of_the_write_ahead_log_is_detected(tmp_path: Path, offset: int) -> None:
     copy_as_if_killed(tmp_path, tmp_path / "left")
@@ -775,6 +783,7 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
     return Failing
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "advice"),
     [

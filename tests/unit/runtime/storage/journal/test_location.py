@@ -59,6 +59,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.parametrize("damage", DAMAGE)
 async def test_journal_is_written_again_with_the_whole_state(tmp_path: Path, caplog, damage: str) -> None:

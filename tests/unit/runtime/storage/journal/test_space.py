@@ -41,6 +41,7 @@ def test_database_shrinks_if_its_copy_fits(tmp_path: Path, monkeypatch, free_mib
     assert space.should_vacuum(is_full=True) is should_vacuum
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["arguments", "results"])
 def test_idle_journal_gives_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     def size_bytes() -> int:
