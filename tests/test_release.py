@@ -105,4 +105,4 @@ def test_part_does_not_pass_if_a_file_changes_while_it_runs(checkout: Checkout) 
 def test_unknown_part_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["platform"])
-    assert "unknown part 'platform'; choose from unit, " in capsys.readouterr().err
+    assert "unknown part 'platform'; choose from unit-1, " in capsys.readouterr().err

@@ -84,7 +84,7 @@ def test_periodic_task_defined_as_a_dict_runs_repeatedly_without_errors(folder: 
     assert "failed" not in read_output()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_two_tasks_defined_in_one_file_both_run_successfully(folder: Path) -> None:
     shutil.copy(GREETINGS_FILE, folder)
     with running_node(folder) as read_output:

@@ -371,6 +371,7 @@ async def test_override_of_a_limit_changes_the_size_of_calls():
         assert await outcomes(await task.enqueue_many(range(4))) == [2] * 4
 
 
+@pytest.mark.release
 @each_executor
 @pytest.mark.parametrize("has_journal", variants([False, True], in_ci=[True]))
 async def test_stop_runs_the_collected_jobs(executor, has_journal, tmp_path):

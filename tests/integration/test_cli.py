@@ -191,7 +191,6 @@ def zhero(capsys: pytest.CaptureFixture[str]) -> Shell:
 # --- client commands ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
 def test_commands_enqueue_jobs_and_show_their_results_and_counts(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one", "--workers", "2") as node:
         assert zhero("enqueue", "add", "-p", "a=2", "--wait") == "3\n"
@@ -395,7 +394,6 @@ def test_commands_can_stop_and_restart_a_periodic_task(project: Path, zhero: She
         assert node.stop() == 0
 
 
-@pytest.mark.release
 def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         assert "no_such_task" in zhero("enqueue", "no_such_task", code=2)
@@ -407,7 +405,6 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
         assert node.stop() == 0
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("setting", "job", "expected"),
     [
@@ -436,7 +433,6 @@ def test_full_queue_refuses_new_jobs_and_keeps_existing_ones(
         assert node.stop() == 1
 
 
-@pytest.mark.release
 def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path, zhero: Shell) -> None:
     entries = Path(os.environ["ZHERO_RUNTIME_DIR"])
     with running(project) as node:
@@ -457,7 +453,6 @@ def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path,
         assert node.stop() == 0
 
 
-@pytest.mark.release
 def test_commands_exit_with_code_3_when_no_node_is_running(project: Path, zhero: Shell) -> None:
     for command in (["status"], ["jobs", "--json"], ["enqueue", "add"], ["cancel", "0" * 32]):
         assert "no node" in zhero(*command, code=3)
@@ -541,7 +536,6 @@ def ended_by_signals(node: RunningNode) -> bool:
     return node.process.poll() is not None
 
 
-@pytest.mark.release
 def test_node_exits_when_the_drain_timeout_expires(project: Path, zhero: Shell) -> None:
     with running(project, "--drain-timeout", "0.1") as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
@@ -575,7 +569,6 @@ def test_run_command_starts_a_node_imported_from_the_application(
         assert node.stop() == 0
 
 
-@pytest.mark.release
 def test_node_starts_even_if_the_tasks_folder_is_missing(project: Path, zhero: Shell) -> None:
     (project / "tasks" / "some.py").unlink()
     (project / "tasks").rmdir()
@@ -593,7 +586,6 @@ def test_task_files_can_import_each_other(project: Path, zhero: Shell, monkeypat
         assert node.stop() == 0
 
 
-@pytest.mark.release
 def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
@@ -602,7 +594,6 @@ def test_port_in_use_is_reported_in_one_line(project: Path) -> None:
     assert f"{port}" in result.stderr
 
 
-@pytest.mark.release
 def test_unusable_runtime_directory_error_suggests_a_fix(
     project: Path, zhero: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -614,7 +605,6 @@ def test_unusable_runtime_directory_error_suggests_a_fix(
     assert "set ZHERO_RUNTIME_DIR" in zhero("status", code=1)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("argv", "expected"),
     [
@@ -635,7 +625,6 @@ def test_invalid_run_option_is_a_usage_error(argv: list[str], expected: str, pro
     assert expected in result.stderr
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

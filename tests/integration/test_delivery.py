@@ -149,7 +149,6 @@ def test_at_most_once_job_is_lost_when_its_worker_dies(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.release
 def test_node_emits_an_event_when_it_replaces_the_dead_leader(tmp_path: Path) -> None:
     async def main() -> None:
         node = zhero.Node([double], name="one", profile="fast", **COMMON)

@@ -225,6 +225,7 @@ async def test_scheduled_job_passes_through_the_enqueue_middleware() -> None:
     assert seen == [{"tag": "tagged daily 2026-01-01T09:00+00:00"}]
 
 
+@pytest.mark.release
 async def test_schedule_waits_and_is_reported_while_its_task_is_missing(
     node: TestNode, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -102,6 +102,7 @@ async def test_many_failed_jobs_survive_a_handoff_and_an_import(tmp_path: Path) 
         assert (await node.status()).dead == 10_500
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scope", variants(["any", "all"], in_ci=["any"]))
 async def test_each_schedule_keeps_its_latest_failed_runs(monkeypatch: pytest.MonkeyPatch, scope: str) -> None:
     monkeypatch.setattr("zhero._runtime.settings.settings.Limits", partial(Limits, failed_runs_max_count=2))

@@ -152,6 +152,7 @@ def test_final_state(client: TestClient, how: str, state: str, status: int) -> N
     assert (member["error"] is None) == (how in ("return", "skip"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("path", ["", "/result", "/events", "/stream"])
 def test_no_route_sends_the_exception(client: TestClient, path: str) -> None:
     for task in (end, end_everywhere):
@@ -169,6 +170,7 @@ def test_job_that_did_not_start_in_time_is_expired() -> None:
         assert client.get(f"{url}/result").status_code == 409
 
 
+@pytest.mark.release
 def test_custom_id_may_contain_slashes(client: TestClient) -> None:
     for job_id in ("a", "a/b", "a/result", "jobs/events", "/é b/"):
         echo.options(id=job_id).enqueue_sync(job_id)

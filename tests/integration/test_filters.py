@@ -75,6 +75,7 @@ async def test_value_of_another_type_matches(name, value, given, node):
     assert [job.id for job in await node.history(params={name: given})] == [paused.id]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("name", "value", "given"),
     [

@@ -94,6 +94,7 @@ async def test_unused_results_do_not_fail_the_workflow(kind: str, count: int) ->
         assert await result_of(flow) == "stored"
 
 
+@pytest.mark.release
 async def test_workflow_succeeds_if_only_its_own_list_of_results_is_too_large() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("last")

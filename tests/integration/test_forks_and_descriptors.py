@@ -262,7 +262,6 @@ def open_idle_connection(address: tuple[str, int], connections: list[socket.sock
     connections.append(created)
 
 
-@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a listener pause")
 def test_node_stops_accepting_connections_while_it_is_at_the_descriptor_limit(crowded: LimitedNode) -> None:
     """Existing members keep working while the listener is paused."""
@@ -353,7 +352,6 @@ def sleep(file: str) -> None:
 """
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("how", ["SIGKILL", pytest.param("SIGTERM", marks=pytest.mark.release)])
 def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)

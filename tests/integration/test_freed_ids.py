@@ -207,6 +207,7 @@ async def test_repeated_stored_call_does_not_revive_its_cancelled_job() -> None:
         assert not await relay(time.time_ns() // 1_000_000)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_stale_copy_cancelled", variants([False, True], in_ci=[True]))
 async def test_old_journal_neither_revives_the_cancelled_job_nor_cancels_the_next(
     is_stale_copy_cancelled: bool, tmp_path: Path

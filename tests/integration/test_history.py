@@ -298,6 +298,7 @@ async def test_job_in_memory_is_known_for_result_ttl() -> None:
         assert (await node.job(jobs[1].id)).state == "succeeded"
 
 
+@pytest.mark.release
 async def test_flood_drops_successes_but_no_failure_and_no_count(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -129,6 +129,7 @@ def test_custom_id_identifies_the_job_in_every_call(job_id: str, task: str, id_h
     assert (finished.state, finished.result) == ("succeeded", job_id)
 
 
+@pytest.mark.release
 def test_job_operations_accept_a_custom_id(
     id_hub: zhero.Node | zhero.Client,
 ) -> None:

@@ -161,6 +161,7 @@ async def test_job_whose_write_fails_runs_once(node, monkeypatch):
     assert runs == [*range(5)]
 
 
+@pytest.mark.release
 def test_job_is_accepted_if_a_signal_handler_stops_the_node_during_its_write(monkeypatch):
     node, pwrite = zhero.Node([record], data_dir="auto"), os.pwrite
 
@@ -184,6 +185,7 @@ def test_job_is_accepted_if_a_signal_handler_stops_the_node_during_its_write(mon
         node.stop()
 
 
+@pytest.mark.release
 async def test_stopped_node_leaves_no_arguments_in_the_intake(tmp_path):
     async with zhero.Node([record], data_dir="auto") as node:
         await warm_up(node)

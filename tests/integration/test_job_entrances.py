@@ -142,6 +142,7 @@ async def test_no_entrance_adds_a_duplicate(form, tmp_path, caplog):
         assert await node.retry(failed.id)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("executor", variants(EXECUTORS, in_ci=["async"]))
 async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(relay, "BATCH_COUNT", 1)

@@ -177,7 +177,6 @@ async def wait_until_drained() -> None:
         assert time.monotonic() < deadline
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("seed", variants(range(ROUNDS), in_ci=[0]))
 def test_killing_all_nodes_under_load_loses_no_job(workspace: Workspace, seed: int) -> None:
     rng = random.Random(seed)

@@ -400,7 +400,6 @@ def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.release
 def test_suspended_node_is_declared_dead_and_rejoins_when_it_resumes() -> None:
     async def main() -> None:
         async with zhero.Node([], name="one", **QUICK) as one, child("two") as process:
@@ -511,7 +510,6 @@ def test_second_process_with_same_node_id_stops_itself(tmp_path: Path, monkeypat
 # --- blocked members --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("how", ["sleep", pytest.param("spin", marks=pytest.mark.release)])
 def test_node_whose_event_loop_is_temporarily_blocked_is_not_declared_dead(how: str) -> None:
     async def main() -> None:
@@ -580,7 +578,6 @@ def test_member_list_and_leader_can_be_read_from_another_thread() -> None:
         node.members()
 
 
-@pytest.mark.release
 def test_event_stream_reports_jobs_and_counts_dropped_events() -> None:
     """The stream ends when the node stops, and a slow reader learns how many events it has missed."""
 

@@ -175,7 +175,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_heartbeat_with_forged_sender_is_dropped(keys: Path) -> None:
 
     async def work() -> None:

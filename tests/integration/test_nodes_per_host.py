@@ -211,6 +211,7 @@ async def test_client_node_waits_for_a_member_that_misses_its_first_handshake(tm
     assert not failures
 
 
+@pytest.mark.release
 async def test_zero_places_make_a_node_a_client_for_good(monkeypatch):
     monkeypatch.setattr(standby, "TIMEOUT_S", 1.0)
     async with nodes("web", nodes_per_host=0, accept_timeout=1, drain_timeout=0) as [web]:
@@ -234,6 +235,7 @@ async def test_test_node_ignores_the_setting(monkeypatch):
         assert await (await where.enqueue()).result() == "test"
 
 
+@pytest.mark.release
 async def test_node_with_a_new_task_joins_before_the_old_member_stops():
     async with (
         nodes("old", nodes_per_host=1) as [old],

@@ -167,7 +167,6 @@ def test_node_counts_unencrypted_connection_attempts_as_denied(mechanism: bytes)
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
     outsider: zmq.Context[zmq.Socket[bytes]],
 ) -> None:
@@ -188,7 +187,6 @@ def test_no_peer_is_admitted_unless_the_authentication_handler_is_running(
     context.destroy(0)
 
 
-@pytest.mark.release
 def test_applications_own_zeromq_authenticator_cannot_grant_access_to_the_node() -> None:
     """Each ZeroMQ context has one ZAP handler, and the node does not use the application's context."""
 
@@ -210,7 +208,6 @@ def test_applications_own_zeromq_authenticator_cannot_grant_access_to_the_node()
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_client_with_wrong_secret_fails_fast() -> None:
     async def work() -> None:
         async with node(secret=generate()) as one:
@@ -224,7 +221,6 @@ def test_client_with_wrong_secret_fails_fast() -> None:
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_only_nodes_with_the_same_secret_join(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         secret = generate()
@@ -241,7 +237,6 @@ def test_only_nodes_with_the_same_secret_join(caplog: pytest.LogCaptureFixture) 
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
     async def work() -> None:
         secret = generate()
@@ -269,7 +264,6 @@ def test_handshake_succeeds_while_event_loop_is_blocked() -> None:
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
     """A proxy records a client's traffic, which is then replayed to the same node and to its next process."""
 
@@ -320,7 +314,6 @@ def test_replayed_client_traffic_is_denied(own_runtime_dir: Path) -> None:
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_half_open_connections_time_out_without_affecting_members() -> None:
     async def work() -> None:
         async with node(name="one") as one, node(name="two") as two:
@@ -346,7 +339,6 @@ def test_half_open_connections_time_out_without_affecting_members() -> None:
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) -> None:
     """The peer has the secret, and sends extra parts, an oversized frame, and random or truncated frames."""
 
@@ -385,7 +377,6 @@ def test_node_survives_garbage_from_authenticated_peer(own_runtime_dir: Path) ->
     run_with_timeout(work())
 
 
-@pytest.mark.release
 def test_rotating_the_secret_under_load_neither_loses_nor_repeats_jobs() -> None:
     """The documented procedure: accept the new secret too, then listen with it, then remove the old one."""
 

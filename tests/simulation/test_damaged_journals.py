@@ -49,5 +49,6 @@ def test_older_copy_does_not_undo_the_checkpoint_of_a_held_job(
     merge_damaged_copy_with_older_one()
 
 
+@pytest.mark.release
 def test_checkpoint_keeps_its_version_when_earlier_entries_are_unreadable() -> None:
     merge_damaged_copy_with_older_one(unreadable_count=2)

@@ -490,6 +490,7 @@ def test_held_jobs_keep_their_turns_under_strict_fifo() -> None:
     script.expect([started.run.job for started in script.runs] == jobs, "P3: the jobs did not run in order", *jobs)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("starts", variants(["".join(order) for order in permutations("abc")], in_ci=["abc"]))
 def test_nodes_that_stop_and_start_one_by_one_run_each_job_once(starts: str) -> None:
     script = Script("a", "b", "c", tasks=[QUICK])
@@ -710,6 +711,7 @@ def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script.expect(script.has_succeeded(job), "P6: a refused job waits for the periodic check", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("returns_alone", variants([False, True], in_ci=[True]))
 def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns_alone: bool) -> None:
     spec = TaskSpec("charge", on_failure=FailureHandler("notify", ("job_id",)))
@@ -899,6 +901,7 @@ def test_primary_that_no_member_has_succeeded_holds_no_at_most_once_job() -> Non
     script.expect(script.has_succeeded(job), "P6: a scale-down needs an operator", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_backup_cut_off", variants([False, True], in_ci=[True]))
 def test_restarted_primary_does_not_start_an_at_most_once_job_without_its_backup(is_backup_cut_off: bool) -> None:
     script = Script("a", "b", tasks=[ONCE])
@@ -931,6 +934,7 @@ def test_at_most_once_job_runs_when_a_late_peer_turns_out_not_to_have_continued(
     script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
 
 
+@pytest.mark.release
 def test_restarted_owner_merges_no_call_into_a_job_that_a_member_has_finished() -> None:
     rebuild = SimTask(TaskSpec("rebuild", unique=UniqueRule(by=(), then="replace")), run_ms=(10, 10))
     script = Script("a", "b", tasks=[rebuild])
@@ -994,6 +998,7 @@ def test_small_profile_keeps_all_invariants(seed: int) -> None:
     assert not result.violation, result.format_failure()
 
 
+@pytest.mark.release
 def test_restarted_owner_resumes_above_every_term_that_it_has_seen() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(backups=2))
     script.form_cluster("a", "b", "c")

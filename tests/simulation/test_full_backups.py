@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.sim.tasks import SimTask
 from tests.support.scripts import Script
 from zhero._model.schema.limits import Limits
@@ -41,6 +43,7 @@ def test_replica_stays_on_one_of_two_nearly_full_backups() -> None:
     expect_stable_backups(script)
 
 
+@pytest.mark.release
 def test_replica_stays_if_its_bytes_would_fill_the_other_member() -> None:
     script = cluster_without_workers(Limits(jobs_max_bytes=100 * len(NO_PARAMS)))
     fill(script, 97)
@@ -59,6 +62,7 @@ def test_replicas_that_fill_a_backup_together_are_separated() -> None:
     script.expect(engine.status.backups_of("own") != engine.status.backups_of("delayed"), "P6: a backup stays full")
 
 
+@pytest.mark.release
 def test_replica_stays_if_the_backups_have_lower_limits_than_the_primary() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(jobs_max=1_000), workers=0)
     script.form_cluster("a")

@@ -668,6 +668,7 @@ def test_job_may_stay_held_for_a_peer_that_has_lost_its_id() -> None:
     assert any("former peer that it awaits" in name for name, _ in exemptions_in(script.simulation.coverage))
 
 
+@pytest.mark.release
 def test_job_may_stay_held_for_a_killed_peer_that_never_returns() -> None:
     script = await_a_peer_that_is_gone(Script.kill)
     assert any("killed and never returned" in name for name, _ in exemptions_in(script.simulation.coverage))

@@ -54,6 +54,7 @@ def test_outdated_primary_holds_its_jobs_if_its_successor_dies_without_answering
     script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)
 
 
+@pytest.mark.release
 def test_at_most_once_job_that_is_on_its_way_to_a_leaving_worker_is_not_lost():
     script = Script("a", "b", "c", tasks=[ONCE])
     script.set_workers("a", 0)

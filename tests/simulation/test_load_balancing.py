@@ -138,6 +138,7 @@ def test_broadcast_needs_one_assignment_and_one_result_message_per_peer() -> Non
     assert len(cluster.started_runs) == 5
 
 
+@pytest.mark.release
 def test_scheduled_runs_use_the_same_message_types_as_ordinary_jobs() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     cluster.run(20_000)

@@ -155,6 +155,7 @@ def lose_shard(script: Script) -> JobId:
     return job
 
 
+@pytest.mark.release
 def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None:
     script = cluster(backups=0)
     job = lose_shard(script)
@@ -177,6 +178,7 @@ def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> No
     expect_prompt_refusals(script, "abc", seconds=0.1)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("blocker", variants([Blocker.RECOVERY, Blocker.INBOX_CALLS], in_ci=[Blocker.RECOVERY]))
 def test_lookups_wait_for_the_jobs_in_a_journal_or_the_inbox(blocker: Blocker) -> None:
     script = cluster()
@@ -212,6 +214,7 @@ def test_jobs_are_found_during_a_handoff(leaver: str, others: str) -> None:
     poll(script, others, calls, seconds=1)()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("call", variants([FindJob, CancelJob], in_ci=[FindJob]))
 def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Call]) -> None:
     script = cluster("abcd")

@@ -125,6 +125,7 @@ def test_restart_with_the_new_code_continues_the_schedule(fault: str) -> None:
     assert rename.gaps_s() == [50]
 
 
+@pytest.mark.release
 def test_stopped_schedule_stays_stopped_and_starts_by_either_name() -> None:
     rename = Rename(SimTask(TaskSpec("old", frequency_ms=1_000)))
     script = rename.script

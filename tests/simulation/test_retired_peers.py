@@ -72,6 +72,7 @@ def test_hold_ends_although_the_other_host_was_reloaded(backups: int) -> None:
     expect_release(script, job, "n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("suspicion_s", variants([4, 125], in_ci=[125]))
 def test_hold_ends_although_a_peer_left_before_the_takeover(monkeypatch: pytest.MonkeyPatch, suspicion_s: int) -> None:
     monkeypatch.setitem(PROFILES, "lan", Profile(suspicion_ms=1000 * suspicion_s))
@@ -111,6 +112,7 @@ def test_hold_continues_while_a_peer_that_has_never_answered_is_absent() -> None
     script.expect(not held_count(script, "a"), "P6: a job stays held although every journal has returned", job)
 
 
+@pytest.mark.release
 def test_answer_does_not_count_if_the_peer_has_since_joined_the_primary() -> None:
     script = Script(*"abcd", tasks=[ONCE])
     script.form_cluster(*"abcd")
@@ -164,6 +166,7 @@ def test_hold_ends_without_backups_although_a_deploy_has_replaced_every_peer(del
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although no peer has continued its shard", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("delay_s", variants([0, 60], in_ci=[60]), ids=["own shard", "delayed shard"])
 def test_hold_ends_although_the_retired_successor_never_had_the_job(delay_s: int) -> None:
     script = Script(*"abcn", tasks=[ONCE, QUICK], workers=0)

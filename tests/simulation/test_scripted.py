@@ -307,6 +307,7 @@ def test_takeover_ends_when_a_blocked_primary_that_was_never_asked_becomes_a_mem
     script.expect(not is_waiting(), "P6: a takeover never ends")
 
 
+@pytest.mark.release
 def test_run_survives_a_handoff_to_a_node_whose_journal_shows_an_earlier_run() -> None:
     long = SimTask(TaskSpec("long"), run_ms=(20_000, 20_000))
     script = Script("a", "b", tasks=[long], workers=0)
@@ -410,6 +411,7 @@ def test_at_most_once_retry_is_held_while_its_former_primary_is_unreachable(endi
     script.expect([started.run.attempt for started in script.runs] == [1, 2], "P2: an attempt is repeated", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("names", variants(["ab", "ba"], in_ci=["ab"]))
 def test_later_stop_or_start_of_a_task_wins_after_a_partition(names: str) -> None:
     first, second = names
@@ -445,6 +447,7 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension(drif
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("names", variants(["a", "ab"], in_ci=["ab"]))
 def test_confirmed_pause_survives_a_kill_of_all_nodes_with_slow_disks(names: str) -> None:
     script = Script(*names, tasks=[QUICK])

@@ -60,6 +60,7 @@ def test_wake_reaches_a_suspended_job_while_its_shard_moves(fault: str, is_wake_
     expect_continuation(script, job)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("side", variants(["a", "b"], in_ci=["a"]))
 @pytest.mark.parametrize(
     "during_merge", variants([False, True], in_ci=[True]), ids=["before the merge", "during the merge"]

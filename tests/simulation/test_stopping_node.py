@@ -77,6 +77,7 @@ def test_servers_leave_their_ready_jobs_in_the_journal(names):
     assert [[started.run.attempt for started in script.runs_of(job)] for job in jobs] == [[1], [1], [1]]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("names", variants(["a", "abc"], in_ci=["abc"]))
 def test_last_servers_without_journals_run_every_job(names):
     script = Script(*names, tasks=TASKS, journals=False)

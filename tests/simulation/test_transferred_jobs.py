@@ -66,6 +66,7 @@ def test_result_from_an_older_copy_is_found_after_the_merge() -> None:
     assert [script.call(name, AwaitResult(job)) for name in "ab"] == [answer, answer]
 
 
+@pytest.mark.release
 def test_transferred_job_stays_cancelled_when_an_older_copy_has_cancelled_it() -> None:
     script, [cancelled, kept] = transfer_after_a_takeover(2)
     script.form_cluster("a")
@@ -170,6 +171,7 @@ def damage_snapshots(script: Script, name: str, *, unreadable: JobId | None = No
     script.simulation.disk_history.record_loss(name, script.simulation.now_us)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_cancelled", variants([False, True], in_ci=[True]), ids=["succeeded", "cancelled"])
 def test_damaged_snapshot_holds_no_job_that_an_older_copy_has_finished(is_cancelled: bool, monkeypatch) -> None:
     monkeypatch.setattr(writer, "COMPACT_AFTER_COUNT", 1)  # The transfer is in the snapshot.

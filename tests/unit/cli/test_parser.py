@@ -92,6 +92,7 @@ def test_secret_key_in_an_option_is_redacted(option: str, capsys: Capture) -> No
     assert key[-20:] not in capsys.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "command",
     [
@@ -155,6 +156,7 @@ def test_version_option_prints_the_version(capsys: Capture) -> None:
     assert capsys.readouterr().out.startswith("zhero ")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", ["jobs", "failed", "history", "durations"])
 @pytest.mark.parametrize(("argv", "name"), [(["mail"], "mail"), (["--name", "mail"], "mail"), ([], None)])
 def test_every_list_takes_its_task_in_both_ways(command: str, argv: list[str], name: str | None) -> None:

@@ -25,6 +25,7 @@ def test_other_value_is_not_a_duration(value: object) -> None:
     assert parse_duration(value) is None
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("command", "attribute", "number"),
     [

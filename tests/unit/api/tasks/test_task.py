@@ -568,6 +568,7 @@ def test_copy_with_options_behaves_like_the_task() -> None:
     assert add.options(priority=1)(1, 2) == 3
 
 
+@pytest.mark.release
 def test_inline_run_accepts_arguments_above_the_payload_limit() -> None:
     @task
     def measure(data: bytes) -> int:

@@ -209,6 +209,7 @@ def test_merge_keeps_one_record_with_its_suspension(owner: str, kinds: tuple[str
 # --- sizes ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 def test_full_records_respect_the_limits_of_frames_and_links(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=HOUR_MS)
     deliver, sizes = cluster.deliver, dict[tuple[str, str, int], int]()

@@ -106,6 +106,7 @@ def test_node_that_returns_with_its_journal_runs_no_erased_job():
     assert not has_tag(cluster)
 
 
+@pytest.mark.release
 def test_other_side_of_a_partition_loses_only_its_earlier_jobs():
     cluster = form_cluster("a", "b", disks=True)
     a, b = cluster.peers.values()
@@ -121,6 +122,7 @@ def test_other_side_of_a_partition_loses_only_its_earlier_jobs():
     assert stored(cluster) == {*later}
 
 
+@pytest.mark.release
 def test_node_that_returns_from_a_partition_stops_its_runs():
     cluster = form_cluster("a", "b")
     a, b = cluster.peers.values()

@@ -116,6 +116,7 @@ def test_inbox_of_an_absent_host_loses_only_its_earlier_jobs(tmp_path, offset_ms
     assert inbox.entries() == [later]
 
 
+@pytest.mark.release
 @with_any_clock
 def test_restart_keeps_the_time_of_an_erasure(offset_ms):
     cluster, a, b = pair(offset_ms)

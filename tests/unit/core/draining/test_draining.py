@@ -67,6 +67,7 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
     assert len(cluster.runs_of(jobs)) == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("disks", variants([True, False], in_ci=[True]))
 def test_owner_waits_for_the_other_node_when_both_shut_down(disks):
     cluster = form_cluster("a", "b", disks=disks)

@@ -187,6 +187,7 @@ def test_nodes_that_stop_together_with_durable_nodes_do_not_wait_for_a_successor
     assert left_behind(cluster) == 0
 
 
+@pytest.mark.release
 def test_durable_nodes_keep_all_jobs_when_the_others_scale_to_zero() -> None:
     cluster = deployment(web_has_journal=True)
     stop(cluster, *WEB)

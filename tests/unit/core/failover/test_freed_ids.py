@@ -178,6 +178,7 @@ def test_two_unfinished_jobs_become_one(owner_cancels: bool, is_cancelled: bool)
     assert texts(cluster) == ([] if is_cancelled else ["second"])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_restarted", variants([False, True], in_ci=[True]))
 def test_copy_from_a_resent_call_stays_cancelled(is_restarted: bool):
     cluster = form_cluster("a", "b", disks=True)

@@ -517,6 +517,7 @@ def test_node_accepts_and_runs_new_jobs_right_after_a_long_stall() -> None:
     assert len(cluster.runs_of(jobs)) == 10
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("again", variants([100, 10_000], in_ci=[10_000]))
 def test_enqueue_call_that_is_resent_after_a_failover_creates_no_duplicate_job(again: int) -> None:
     """A caller that got no reply retries at the same node, although the job has moved or finished by then."""
@@ -657,6 +658,7 @@ def test_network_partition_causes_at_most_one_extra_run_of_a_long_job() -> None:
     assert live_jobs(cluster) == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("half", variants(["ab", "de", "ace"], in_ci=["ab"]))
 def test_running_jobs_are_not_restarted_when_a_partition_heals(half: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=9_000)
@@ -866,6 +868,7 @@ def test_old_primary_that_rejoins_does_not_rerun_jobs_that_finished_long_ago(tas
 # --- duplicate imports ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("successor_is_lower", variants([True, False], in_ci=[True]))
 @pytest.mark.parametrize("split_ms", variants([0, 20_000], in_ci=[20_000]))
 def test_each_job_has_one_primary_after_two_nodes_take_over_the_same_shard(
@@ -1066,6 +1069,7 @@ def test_node_does_not_hand_a_shard_off_to_itself() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_dialling_possible", variants([True, False], in_ci=[True]))
 def test_recovery_node_that_only_its_host_can_reach_passes_its_jobs_on(is_dialling_possible: bool) -> None:
     cluster = form_cluster(*"abcd", limits=Limits(backups=0), disks=True, slots=0)

@@ -113,6 +113,7 @@ def test_each_job_runs_once_after_an_event_between_two_parts(event: str, backups
     assert run_counts(cluster, jobs) == Counter(jobs)
 
 
+@pytest.mark.release
 def test_job_that_has_not_arrived_can_be_cancelled() -> None:
     cluster = form("a", "b")
     _, successor, jobs = stop_owner(cluster)
@@ -138,6 +139,7 @@ def test_duplicate_of_a_late_unique_job_is_recognized_between_two_parts() -> Non
     assert successor.ask_and_wait(Enqueue("unique", [(cluster.new_id(), PARAMS)])) == Accepted(jobs, True)
 
 
+@pytest.mark.release
 def test_ordered_jobs_arrive_before_the_shard_is_served() -> None:
     cluster = form("a", "b")
     ordered = owner_of(cluster).put("ordered", 5, DELAY_MS + 1_000)
@@ -147,6 +149,7 @@ def test_ordered_jobs_arrive_before_the_shard_is_served() -> None:
     assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
 
 
+@pytest.mark.release
 def test_at_most_once_jobs_arrive_in_the_step_that_completes_the_merge() -> None:
     cluster = form("a", "b")
     once = owner_of(cluster).put("once", 3, DELAY_MS - 1_000)

@@ -107,6 +107,7 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     assert state(successor, third) is JobState.HELD
 
 
+@pytest.mark.release
 def test_at_most_once_jobs_stay_held_if_the_primary_restarts_without_data() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")

@@ -68,6 +68,7 @@ def test_returning_backup_does_not_report_a_finished_broadcast_as_lost() -> None
     assert {event.job for event in backup.events_of(JobFinished)} <= set(only_replicated)
 
 
+@pytest.mark.release
 def test_at_most_once_jobs_that_only_a_returning_backup_has_run_only_when_retried() -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0, specs=(ONCE,))
     owner = cluster.peers["a"]
@@ -185,6 +186,7 @@ def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms
     assert all(peer.engine.status.is_stable for peer in live)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", variants(range(6), in_ci=[0]))
 def test_gaps_in_a_damaged_replica_do_not_make_later_jobs_look_finished(seed: int) -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0)

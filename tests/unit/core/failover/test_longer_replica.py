@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from tests.sim.environment.disk import SimDisk
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
@@ -88,6 +90,7 @@ def test_jobs_survive_a_restarted_primary_that_cannot_write_and_then_dies() -> N
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
 
 
+@pytest.mark.release
 def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     for _ in range(5_000):
@@ -100,6 +103,7 @@ def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> 
     assert a.runs == []
 
 
+@pytest.mark.release
 def test_backup_does_not_take_over_while_a_restarted_primary_waits_for_peers() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=None, limits=Limits(backups=2), disks=True)
     jobs = cluster.peers["a"].put("t", 20)

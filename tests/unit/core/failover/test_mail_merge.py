@@ -87,6 +87,7 @@ def test_message_that_a_merge_forwards_can_still_start_a_job(is_owner_first: boo
     assert {letter.id for letter in cart_letters(cluster) if letter.start is not None} == {1, 2}
 
 
+@pytest.mark.release
 @both_directions
 def test_message_survives_a_job_that_yields_its_id_in_a_merge(is_owner_first: bool) -> None:
     cluster, first, second = split(is_owner_first)
@@ -98,6 +99,7 @@ def test_message_survives_a_job_that_yields_its_id_in_a_merge(is_owner_first: bo
     assert [letter.id for letter in cart_letters(cluster)] == [1]
 
 
+@pytest.mark.release
 @both_directions
 @pytest.mark.parametrize("is_primary_first", variants([True, False], in_ci=[True]))
 @pytest.mark.parametrize("transfers_twice", variants([True, False], in_ci=[True]))

@@ -135,7 +135,7 @@ def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):

@@ -70,6 +70,7 @@ def test_finished_jobs_are_not_repeated_if_the_owner_leaves_right_after_a_stall(
     assert cluster.repeated_jobs(jobs) == set()
 
 
+@pytest.mark.release
 def test_results_are_kept_if_a_worker_leaves_while_the_owner_is_stalled() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]

@@ -56,6 +56,7 @@ def test_restart_of_the_former_owner_does_not_undo_starting_or_stopping_a_schedu
     assert count_runs(cluster, 5_000) in ((4, 5) if is_started_last else (0,))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("side", variants([0, 1], in_ci=[1]))
 def test_changes_on_one_side_of_a_partition_survive_the_merge(side: int) -> None:
     cluster = form_cluster("a", "b", specs=(SLOW,))

@@ -169,6 +169,7 @@ def test_history_of_merged_logs_drops_its_oldest_entry_when_full(monkeypatch: py
     assert history.known == {2: 20, 3: 30}
 
 
+@pytest.mark.release
 def test_stopped_owner_steps_down_after_all_other_nodes_were_replaced() -> None:
     cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS)
     old, *others = owner_first(cluster)
@@ -199,6 +200,7 @@ def test_two_copies_of_a_shard_merge_after_its_old_primary_restarted_twice() -> 
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
+@pytest.mark.release
 def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
     cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS, slots=0)
     jobs = [job for peer in cluster.peers.values() for job in peer.put("mail", 2)]

@@ -188,6 +188,7 @@ def spin(until: Callable[[], bool]) -> None:
         count += 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("block", [sleep_long, spin])
 def test_heartbeats_are_still_sent_while_the_event_loop_is_blocked(
     block: Callable[[Callable[[], bool]], None],

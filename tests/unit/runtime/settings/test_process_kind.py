@@ -80,6 +80,7 @@ def test_auto_reload_process_does_not_join_the_configured_cluster(
     assert "debug reloader" in isolated.origins["cluster"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("command", [("-m", "unittest", "test_it"), ("manage.py", "test")])
 def test_unittest_and_django_test_runners_are_detected(command: tuple[str, ...], tmp_path: Path) -> None:
     program = "from zhero._runtime.settings.process_kind import is_test; print(is_test())\n"

@@ -378,6 +378,7 @@ def test_waiting_suspect_leaves_its_permit_to_other_jobs() -> None:
     assert (len(pods.cluster.runs_of(jobs)), len(pods.deaths_ms)) == (1, 2)
 
 
+@pytest.mark.release
 def test_waiting_suspect_can_be_cancelled() -> None:
     pods = Pods(4)
     pods.define_hog()

@@ -48,6 +48,7 @@ def test_slots_that_do_not_divide_evenly_between_primaries_are_all_used() -> Non
     assert max(counts) - min(counts) <= 2, counts
 
 
+@pytest.mark.release
 def test_blocked_primary_keeps_only_one_of_the_offered_slots() -> None:
     cluster, (primary, _), worker = full_worker(2)
     waiting = primary.put("t", 100)

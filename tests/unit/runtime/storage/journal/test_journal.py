@@ -340,6 +340,7 @@ def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
         assert 20_000 < len(rebuilt(recorder.journal)) < 60_000
 
 
+@pytest.mark.release
 def test_reused_journal_segment_does_not_keep_its_old_contents(tmp_path: Path) -> None:
     """A segment is reused if it held a replica that was incomplete when the process was killed."""
     primary = JournaledPrimary()
@@ -891,6 +892,7 @@ def test_journal_that_opened_on_a_full_disk_stores_its_start_time_later(
         assert recorder.journal.boot == NOW_MS + 501
 
 
+@pytest.mark.release
 def test_file_that_reserves_disk_space_is_reused_after_a_restart(tmp_path: Path) -> None:
     """Otherwise every start would write 4 MiB."""
     reserve = tmp_path / "reserve"
@@ -978,6 +980,7 @@ def on_a_small_disk(journal: Journal, monkeypatch: pytest.MonkeyPatch) -> thread
     return is_larger
 
 
+@pytest.mark.release
 def test_full_disk_is_reported_and_writes_resume_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = JournaledPrimary()
     with opened(tmp_path) as recorder:
@@ -1059,6 +1062,7 @@ def test_write_waits_for_a_free_file_descriptor(tmp_path, monkeypatch):
     assert (remaining, recorder.faults) == ([], [])
 
 
+@pytest.mark.release
 def test_idle_journal_detects_when_the_disk_is_no_longer_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     primary = JournaledPrimary()
     space_checks = threading.Semaphore(0)
