@@ -9,6 +9,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -154,7 +155,8 @@ def test_job_that_ends_three_processes_is_poisoned(tmp_path):
         with running(tmp_path, source, *RUN, *NATIVE, **variables) as (process, log):
             if start == 0:
                 until_sync(lambda: "owner elected" in log())
-                with zhero.Client("service", runtime_dir=tmp_path / "run") as client:
+                # The job starts before it is synced, so it can block the loop before the reply has left.
+                with zhero.Client("service", runtime_dir=tmp_path / "run") as client, suppress(zhero.NotReached):
                     client.enqueue_sync("work")
             assert process.wait(TIMEOUT_S) == STUCK_EXIT_CODE
     with running(tmp_path, source, *RUN, *NATIVE, **variables) as (process, log):

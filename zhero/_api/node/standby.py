@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 
 from zhero._model.schema.requests import Enqueue, Refusal, Refused
+from zhero._runtime.client.repeats import NotSent
 from zhero._runtime.client.router import NodeWait
 from zhero._runtime.discovery.places import Places
 from zhero._runtime.driver.driver import Driver
@@ -172,6 +173,8 @@ class Standby:
         """Return whether a refused call should be repeated, because a reload may bring a member with newer code."""
         if not self._may_need_newer_member(call, refused):
             return False
+        if self._wait.disk_fault:  # This process would be that member, so the caller must learn of the disk.
+            raise NotSent(self._wait.disk_fault)
         if waited_s >= self._wait.timeout_s or not self._settings.nodes_per_host:
             if refused.reason is Refusal.UNKNOWN_TASK:
                 raise TaskNotFound(f"no member has the task {refused.detail!r}, {self._why_not_member}")
@@ -185,8 +188,6 @@ class Standby:
 
     @property
     def _why_not_member(self) -> str:
-        if self._wait.disk_fault:
-            return f"and this process could not join: {self._wait.disk_fault}"
         if self._settings.nodes_per_host == 0:
             return "and this process is only a client (nodes_per_host = 0): deploy the workers first"
         return "and this process could not join, because an earlier deploy has the spare place: finish that deploy"
