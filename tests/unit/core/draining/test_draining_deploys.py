@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero._core.dispatch.primary.dispatcher import CHECK_MS
+from zhero._core.dispatch.primary.assignment_checks import CHECK_MS
 from zhero._core.draining.remaining_jobs import DEADLINE_EXTENSION_MS, Successors
 from zhero._model.schema.ids import JobId, NodeId
 from zhero._model.schema.requests import AwaitResult, JobResult, Leave, LeaveResult

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import T, form_cluster
-from zhero._core.dispatch.primary.dispatcher import CHECK_MS
+from zhero._core.dispatch.primary.assignment_checks import CHECK_MS
 from zhero._core.replication.readiness import Readiness
 from zhero._model.schema.effects import Persist
 from zhero._model.schema.entries import Assigned, Put
