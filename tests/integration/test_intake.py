@@ -14,7 +14,7 @@ import pytest
 
 import zhero
 from tests.support.seeds import variants
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, until, until_sync
 from zhero._runtime.storage.journal.intake_writer import IntakeWriter
 
 pytestmark = pytest.mark.anyio
@@ -223,3 +223,19 @@ async def test_jobs_with_the_same_run_at_start_in_order(node):
     for job in await asyncio.to_thread(view):
         await job.result()
     assert runs == [*range(100)]
+
+
+async def test_job_whose_run_at_has_just_passed_does_not_overtake_those_that_are_due(node):
+    await (await record.enqueue(0)).result()
+
+    def view():
+        run_at = datetime.now(UTC) + timedelta(seconds=0.1)
+        first = record.options(run_at=run_at).enqueue_sync(1)
+        until_sync(lambda: datetime.now(UTC) > run_at + timedelta(seconds=0.05))
+        return first, record.options(run_at=run_at).enqueue_sync(2)
+
+    with ThreadPoolExecutor() as threads:  # The loop is blocked meanwhile, so it has not seen the first job become due.
+        jobs = threads.submit(view).result(PATIENCE_S)
+    for job in jobs:
+        await job.result()
+    assert runs == [0, 1, 2]

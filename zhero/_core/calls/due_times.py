@@ -26,10 +26,9 @@ class DueTimes:
         if not (run_at_ms := call.run_at_ms):
             return call
         earlier_ms = self._recent.get(run_at_ms) or self._older.get(run_at_ms)
-        postponed_ms = -1 if earlier_ms is None else earlier_ms - now_ms - call.delay_ms
-        if 0 <= postponed_ms <= POSTPONED_MAX_MS:
-            # A job without a delay would be ready before those whose delay ends in this millisecond.
-            call = replace(call, delay_ms=max(1, call.delay_ms + postponed_ms))
+        if earlier_ms is not None and abs(earlier_ms - now_ms - call.delay_ms) <= POSTPONED_MAX_MS:
+            # A job without a delay would be ready before those that are due, but that a late loop has not seen yet.
+            call = replace(call, delay_ms=max(1, call.delay_ms, earlier_ms - now_ms))
         if call.delay_ms:
             if len(self._recent) >= TIMES_MAX_COUNT:
                 self._older, self._recent = self._recent, {}

@@ -30,7 +30,7 @@ def test_only_a_job_with_the_same_time_is_postponed():
     times = DueTimes()
     calls = [(7, 50), (8, 20), (0, 10), (7, 40), (7, 60), (7, 50)]
     assert [delay_of(times, *call) for call in calls] == [50, 20, 10, 50, 60, 60]
-    assert [delay_of(times, 7, 0, now_ms) for now_ms in (160, 200)] == [1, 0]
+    assert [delay_of(times, 7, 0, now_ms) for now_ms in (160, 200, 202 + POSTPONED_MAX_MS)] == [1, 1, 0]
 
 
 def test_caller_with_a_wrong_clock_postpones_no_other_job():
