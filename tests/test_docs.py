@@ -103,7 +103,7 @@ def test_every_command_and_option_that_a_sentence_names_exists() -> None:
 
 
 def test_reference_lists_every_route_of_the_dashboard() -> None:
-    listed = re.findall(r"`(GET|POST) (/[\w/-]*)`", (DOCS / "reference/http.md").read_text(encoding="utf-8"))
+    listed = re.findall(r"`(GET|POST) (/[\w/-]*)`", (DOCS / "production/dashboard.md").read_text(encoding="utf-8"))
     assert sorted(listed) == sorted(dashboard_routes())
 
 
@@ -135,7 +135,7 @@ def test_every_file_that_a_page_for_contributors_names_exists() -> None:
 
 
 def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -> None:
-    text = (DOCS / "reference/cluster.md").read_text(encoding="utf-8")
+    text = (DOCS / "production/hosts.md").read_text(encoding="utf-8")
     for name, profile in PROFILES.items():
         suspect_ms = profile.silence_ms + profile.ping_ms
         times_ms = (profile.heartbeat_ms, profile.silence_ms, suspect_ms, suspect_ms + profile.suspicion_ms)
