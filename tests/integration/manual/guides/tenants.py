@@ -13,7 +13,7 @@ async def main() -> None:
             await (await upload(tenant, 3)).result()
         assert await node.cancel_waiting(tags={"tenant": "acme"}) == 3
         assert not (await node.erase(tags={"tenant": "acme2"})).silent
-        remaining = (await node.all_jobs()).jobs
+        remaining = (await node.all_jobs()).values()
         assert [job.tags for job in remaining] == [{"tenant": "acme3"}] * 3
         await node.resume(index_page)
         for job in remaining:
