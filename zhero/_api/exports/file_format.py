@@ -3,7 +3,7 @@
 The field names of the classes below, and of the classes that they contain, are part of the format.
 `tests/unit/exports/version_1.jsonl` guards them.
 
-`docs/production/storage.md` describes each field.
+`docs/production/storage.md` describes the lines.
 """
 
 import gzip

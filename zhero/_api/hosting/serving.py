@@ -38,7 +38,7 @@ def run(node: Node, *, drain_timeout: Duration | None = None) -> int:
 
     To enqueue from other threads in the meantime, call `node.start()` before you start those threads.
 
-    `docs/production/web-servers.md` has the rules for other signals, a stuck event loop and containers.
+    `docs/production/web-servers.md` has the rules for further signals and for running jobs.
 
     Example:
         ```python

@@ -115,7 +115,7 @@ class Node(Hub):
 
     Use `async with` to run the node on the current event loop. In synchronous code, call `start` and `stop`, which run
     it in a background thread. A running node can be used from any thread or event loop.
-    `docs/production/web-servers.md` has the rules for starting, accepting jobs and stopping.
+    `docs/production/web-servers.md` has the rules for starting and stopping.
 
     Each setting in `docs/reference/settings.md`, such as `workers`, `join` or `data_dir`, is a keyword argument. If it
     is None, it is read from the environment or the project's configuration, or else has its default.

@@ -3,7 +3,7 @@
 It makes the calls that any process could make, and removes a parcel only when its letters are committed elsewhere.
 Every call is idempotent, so the next primary of a shard simply starts again.
 
-A child can also disappear without leaving a parcel, with all copies of its shard or in an older release. After the
+A child can also disappear without leaving a parcel, with all copies of its shard or on a node of 0.5.0. After the
 shards have changed, the courier therefore asks the owner once about the unfinished children of the local jobs.
 """
 

@@ -1,8 +1,8 @@
 """The cluster's record of revoked task ids and stamps, for messages that do not exist yet when they are revoked.
 
 Such messages are the later steps of a chain, the body of a chord, and retries. The record of a first revocation is the
-outcome of a job whose custom id is derived from the key, as in zhero 0.3.0. That id stays in use for longer than the
-outcome (`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
+outcome of a job whose custom id is derived from the key. That id stays in use for longer than the outcome
+(`id_ttl`), so a repeated revocation takes one further id for each hour in which it applies.
 """
 
 import time

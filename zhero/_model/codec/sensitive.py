@@ -2,7 +2,7 @@
 
 A value is sensitive if it is stored under a sensitive key, at any depth. A key is sensitive if it is one of the job's
 *marks* (`Header.sensitive`), or if it ends with one of `SECRET_NAMES`. The rule is applied when data is shown, so it
-costs nothing at an enqueue, and covers the jobs of earlier releases.
+costs nothing at an enqueue.
 """
 
 import re

@@ -97,7 +97,7 @@ class Assigned:
 
     Attributes:
         limiter_states: The new states of the jobs' rate limiters, which let a new primary keep the same rate after a
-            failover. zhero 0.3.0 includes only the slow rates.
+            failover. The entries of zhero 0.3.0 have only the slow rates.
         at_ms: The time of the assignment if there are `limiter_states`, and otherwise 0.
         starts: The new histories of the slow rates, with which any later primary can undo these starts.
     """

@@ -18,16 +18,7 @@ from .queues import PoolSlots
 from .values import Pause, RunReport, TaskSpec
 
 PROTOCOL = 3
-"""The protocol version of this release.
-
-Each protocol version adds message fields and log entries that earlier releases do not understand:
-
-Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced` and `CheckpointSaved`.
-Version 2 added `AssignJobs.after_index`.
-Version 3 added lineage, placement, chunked payloads, transfers, exports and the history.
-
-All members have this version; see `releases.py`.
-"""
+"""The protocol version, which all members have; see `releases.py`."""
 
 
 @dataclass(slots=True)

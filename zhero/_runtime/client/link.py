@@ -331,7 +331,7 @@ class NodeLink:
 
 
 def _why_unsupported(call: Call, welcome: Welcome) -> str | None:
-    """Return why a node of an earlier release cannot take a call, if it cannot."""
+    """Return why a node of the previous release cannot take a call, if it cannot."""
     if type(call) in _NEW_CALLS and (problem := lacking(_NEW_CALLS[type(call)], [welcome.member])):
         return problem
     if type(call) is AwaitResult and call.seen and (problem := lacking(Feature.WATCHES, [welcome.member])):

@@ -1,6 +1,6 @@
 """The rules for repeating a call that has had no reply: on the same node, on another node, or not at all.
 
-`docs/reference/delivery.md` has them as a table, and `_core/calls/unanswered.py` has the rules for plain enqueue calls.
+`docs/reference/delivery.md` summarizes them, and `_core/calls/unanswered.py` has the rules for plain enqueue calls.
 """
 
 import time

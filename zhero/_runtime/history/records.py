@@ -169,8 +169,8 @@ class Search:
     Attributes:
         first: The lowest position to return.
         before: The position above the highest one to return.
-        text: The case-folded search text. A client of 0.3.0 sends only this form.
-        fields: The hashes of the required arguments. A client of 0.3.0 sends only this form.
+        text: The case-folded search text.
+        fields: The hashes of the required arguments.
         parent: The id of the workflow or broadcast. The jobs in `children` match as well.
         typed_text: The search text as it was given.
         equal_fields: For each required argument, the hashes of which a job must have one. It replaces `fields`.

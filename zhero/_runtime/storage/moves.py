@@ -41,7 +41,7 @@ class _Owner(NamedTuple):
         identity: The device and inode of that directory.
         has_default_name: Whether the cluster name was derived from `path`.
         lasting_id: The id of the directory that holds `.zhero`, if the system has one. Unlike `identity`, it survives a
-            reboot. zhero 0.4.0 neither writes nor reads it.
+            reboot. The files of zhero 0.4.0 lack it.
     """
 
     path: str

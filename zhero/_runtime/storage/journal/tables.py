@@ -86,10 +86,10 @@ CREATE TABLE log (id INTEGER PRIMARY KEY, shelf INTEGER NOT NULL, body BLOB NOT 
 SCHEMA = _OTHER_TABLES + _CHUNKS_TABLE + _ENDED_INDEX + _OVERRIDES_TABLE
 MIGRATIONS = {
     3: "",  # Records have new fields, and their defaults are right for the old rows.
-    4: "",  # The log can append to a checkpoint. zhero 0.3.0 would replace the checkpoint with the appended bytes.
-    5: _OVERRIDES_TABLE,  # The journal also has the files of the intake, whose jobs zhero 0.4.0 would not find.
+    4: "",  # The log can append to a checkpoint.
+    5: _OVERRIDES_TABLE,  # The journal also has the files of the intake.
     6: "",  # Jobs have mailboxes, which zhero 0.5.0 would drop. `_core/calls/courier.py` converts its message jobs.
-    7: "",  # A log entry can have columns. An earlier build would give all of its jobs the key of the first one.
+    7: "",  # A log entry can have columns.
 }
 """The SQL that upgrades each version to the next. When you raise `VERSION`, add an entry and a test journal."""
 
