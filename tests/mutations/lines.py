@@ -63,7 +63,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- messages and children ---
     "cleanup: a cancelled suspended job gets no cleanup job": LineMutation(
-        "P1", "_core.dispatch.failure_handlers", "Status.SKIPPED, Status.CANCELLED)", "Status.SKIPPED)", "mail"
+        "P1", "_core.dispatch.final_entries", "Status.SKIPPED, Status.CANCELLED)", "Status.SKIPPED)", "mail"
     ),
     "cleanup: a job still counts as suspended after a save": LineMutation(
         "P3", "_core.shard.apply.runs", "record.forget_suspension()", "pass", "mail"
@@ -606,7 +606,7 @@ LINES: dict[str, LineMutation] = {
         "routed",
     ),
     "a cancelled job gets a handler job": LineMutation(
-        "P3", "_core.dispatch.failure_handlers", " if item[1].status is Status.LOST]", "]", "routed"
+        "P3", "_core.dispatch.final_entries", " if item[1].status is Status.LOST]", "]", "routed"
     ),
 }
 

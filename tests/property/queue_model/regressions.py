@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from zhero._core.calls import admission, job_calls, override_upkeep, tasks, unique
 from zhero._core.calls.tasks import current_policies
-from zhero._core.dispatch import failure_handlers
+from zhero._core.dispatch import final_entries as failure_handlers
 from zhero._core.dispatch.primary import dispositions, limit_pauses
 from zhero._core.dispatch.primary import unique as unique_upkeep
 from zhero._core.dispatch.primary.unique import UniqueUpkeep

@@ -11,5 +11,5 @@ The output of a job is in one of three places, and a cursor is valid in all of t
 
     running job     the worker's memory    `_runtime/executor/output.py` and `output_server.py`
     suspended job   its step record        `_api/steps/parts.py` and `_model/codec/step_record.py`
-    any other job   its last outcome       `_model/schema/stored_output.py` and `_core/dispatch/failure_handlers.py`
+    any other job   its last outcome       `_model/schema/stored_output.py` and `_core/dispatch/final_entries.py`
 """

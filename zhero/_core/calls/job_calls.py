@@ -50,7 +50,7 @@ from zhero._model.schema.timestamps import deadline_after
 from zhero._model.schema.values import OVERLAP_BYTES, STEP_RECORD_PREFIX, JobState, Outcome, Status
 from zhero._model.schema.workflows import NEVER_MS, is_never
 
-from ..dispatch.failure_handlers import append_final
+from ..dispatch.final_entries import append_final
 from ..dispatch.remains import append_with, pack_cancellation
 from ..dispatch.schedules.scheduler import Scheduler
 from ..dispatch.waiters import Waiters, Watches

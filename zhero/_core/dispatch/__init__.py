@@ -5,6 +5,6 @@
     schedules/  makes delayed jobs ready when they are due, and creates the runs of periodic tasks
     workflows/  starts the steps of workflows, and passes results between them
 
-The modules beside these packages serve several of them: `failure_handlers.py` ends jobs, `waiters.py` sends results to
+The modules beside these packages serve several of them: `final_entries.py` ends jobs, `waiters.py` sends results to
 callers, `occurrences.py` removes obsolete scheduled runs, and `shard_moves.py` records where shards have moved.
 """

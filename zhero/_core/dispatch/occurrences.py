@@ -16,7 +16,7 @@ from zhero._model.schema.values import JobState
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..shard.shard import Shard
-from .failure_handlers import append_final, last_failure
+from .final_entries import append_final, last_failure
 from .remains import discard_failed_job
 
 RETRY_PRECEDENCE_MS = 15 * 60 * 1000

@@ -1,6 +1,6 @@
 """The parcels that a job leaves behind when it ends, or gives up calls of `invoke`.
 
-An entry and its parcels form one atomic batch, like a failure and its handler (see `failure_handlers.py`).
+An entry and its parcels form one atomic batch, like a failure and its handler (see `final_entries.py`).
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -14,7 +14,7 @@ from zhero._model.schema.workflows import NEVER_MS
 
 from ..effects.buffer import EffectBuffer
 from ..replication.log import ShardLog
-from .failure_handlers import append_final
+from .final_entries import append_final
 from .remains import append_with, pack, passing_on
 
 MESSAGE_UNREAD = "MessageUnread"

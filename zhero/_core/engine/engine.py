@@ -27,11 +27,11 @@ Answers that are already known are returned at once.
 
 The path of a job:
 
-1. `call(Enqueue)` appends a `Put` entry. When it is committed, the caller gets its answer. A job that is accepted
+1. `call(Enqueue)` appends a `Put` entry. When it is durable, the caller gets its answer. A job that is accepted
    locally arrives through `disk.handle_intake` instead (see `calls/intake.py`).
 2. `process_pending` assigns the job to this node (a `Start` effect) or to another (an `AssignJobs` message).
 3. The worker's engine receives `handle_started` and `handle_finished`, and reports both to the primary.
-4. The primary appends `Done`. When that entry is replicated, the callers that wait get the result.
+4. The primary appends `Done`. When that entry is committed, the callers that wait get the result.
 """
 
 from collections.abc import Sequence

@@ -22,7 +22,7 @@ from zhero._model.schema.messages import QueryAssignments
 from zhero._model.schema.records import Chunk, JobRecord
 from zhero._model.schema.values import LOST, JobState
 
-from ..dispatch.failure_handlers import append_final
+from ..dispatch.final_entries import append_final
 from ..dispatch.primary.dispositions import update_held
 from ..membership.member_list import DepartedMember
 from ..replication.backup import Replica

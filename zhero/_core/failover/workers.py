@@ -21,7 +21,7 @@ from zhero._model.schema.records import Chunk, JobRecord
 from zhero._model.schema.timestamps import deadline_after
 from zhero._model.schema.values import LOST, Disposition, FinalReport, JobState, Outcome, Status
 
-from ..dispatch.failure_handlers import append_final
+from ..dispatch.final_entries import append_final
 from ..dispatch.occurrences import is_superseded
 from ..replication.log import ShardLog
 from ..replication.roles import Role

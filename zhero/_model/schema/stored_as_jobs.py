@@ -38,7 +38,7 @@ RECORD_KINDS: dict[str, RecordKind] = {
     # A whole workflow, which finishes when none of its steps can run any more (`dispatch/workflows/`). Under a limit,
     # it would keep the permit that its steps need.
     WORKFLOW_TASK: RecordKind("(workflow)", is_listed=False, can_kill=False, has_cluster_limit=False),
-    # The record of a dynamic schedule, or the trigger that enqueues the job of one run (`dynamic_schedules/`).
+    # The record of a dynamic schedule, or the trigger that enqueues the job of one run (`schedule_records.py`).
     SCHEDULE_TASK: RecordKind(
         "(schedule)", is_listed=False, has_history=False, can_kill=False, has_cluster_limit=False
     ),

@@ -1,4 +1,4 @@
-"""Opening, writing, syncing, replacing and removing files."""
+"""Opening, writing, syncing, replacing and removing files, and who may access them."""
 
 import contextlib
 import errno

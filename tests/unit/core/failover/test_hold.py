@@ -11,7 +11,7 @@ from tests.support.flows import FLOW, enqueue_call, result_of, step
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from tests.support.seeds import variants
 from tests.support.shard_logs import DUE_MS, HEADER, merge_into, merged, new_log
-from zhero._core.dispatch.failure_handlers import append_final
+from zhero._core.dispatch.final_entries import append_final
 from zhero._core.failover import placement
 from zhero._core.failover.hold import Hold, HoldReason
 from zhero._core.failover.hold_rules import release_answered, release_unjournaled

@@ -32,7 +32,7 @@ from ...replication.log import ShardLog
 from ...replication.readiness import Readiness
 from ...replication.roles import Role
 from ...shard.permits import PermitPool
-from ..failure_handlers import append_final
+from ..final_entries import append_final
 from ..worker.local_worker import LocalWorker
 from .balancing import RESPONSIVE_MS, STRIDE
 from .run_batches import batch_runs, join_batches, split_into_messages, without_params_above

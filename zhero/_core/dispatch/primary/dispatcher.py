@@ -31,7 +31,7 @@ from ...replication.readiness import Readiness
 from ...replication.roles import Role
 from ...shard.limiter import Limiter
 from ...shard.permits import PermitPool
-from ..failure_handlers import append_final
+from ..final_entries import append_final
 from .assignments import AssignmentSender, append_assigned
 from .reruns import Reruns
 from .workers import Workers

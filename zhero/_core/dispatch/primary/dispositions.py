@@ -46,7 +46,7 @@ from ...replication.log import ShardLog
 from ...shard.apply.mail import is_woken_by
 from ...shard.shard import Shard
 from ...shard.snapshot import export_jobs
-from ..failure_handlers import append_final, within_max_bytes
+from ..final_entries import append_final, within_max_bytes
 from ..occurrences import drop_superseded, is_superseded
 from ..remains import append_with, pack_leftovers, replace_job
 from ..waiters import Waiters

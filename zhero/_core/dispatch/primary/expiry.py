@@ -10,7 +10,7 @@ from zhero._model.schema.values import EXPIRED
 
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
-from ..failure_handlers import append_final
+from ..final_entries import append_final
 
 EXPIRED_PER_ITERATION = 500
 """The maximum number of jobs that expire at a time, so that the event loop can run in between."""

@@ -20,7 +20,7 @@ from ...membership.member_list import Member, MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...shard.shard import Shard
-from ..failure_handlers import append_final
+from ..final_entries import append_final
 
 
 class FanOut:

@@ -30,7 +30,7 @@ from ...replication.roles import Role
 from ...shard.other_ids import unpack_aliases
 from ...shard.shard import Shard
 from ...shard.unique import is_newer
-from ..failure_handlers import append_final, last_failure
+from ..final_entries import append_final, last_failure
 
 SUCCESSORS_PER_ENTRY = 1_000
 _WAITING = (JobState.READY, JobState.DELAYED)

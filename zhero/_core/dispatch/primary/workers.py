@@ -1,7 +1,8 @@
 """The primary's choice of a worker, which it makes without asking other nodes.
 
 The workers take turns (`balancing.py`). A worker is passed over if it does not accept the task, has no free capacity,
-or has a blocked event loop. Each slot pool of a member (`schema/queues.py`) counts as a separate worker.
+has a blocked event loop, or has reached a limit per host or per node. Each slot pool of a member (`schema/queues.py`)
+counts as a separate worker.
 
 Each remote worker reports its *window*: the number of jobs that it accepts from this primary at once
 (`flow_control.py`). The worker's free capacity is its window minus the jobs that are assigned to it. A job stays on its

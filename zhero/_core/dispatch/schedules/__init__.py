@@ -2,5 +2,5 @@
 
 `scheduler.py` makes due jobs ready and creates the runs of interval tasks, and `cron_scheduler.py` creates those of
 cron tasks. The delayed shard stores their schedules (`shard/schedules.py`). The schedules that an application creates
-with `plan` are in `core/dynamic_schedules/`.
+with `plan` are advanced by `dynamic_scheduler.py`.
 """

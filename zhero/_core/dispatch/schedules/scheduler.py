@@ -14,7 +14,7 @@ the same job.
 - A schedule is inactive while no member defines its task as periodic. If no member has the task at all, the schedule
   is not listed, and takes back a run that has not started.
 
-`cron_scheduler.py` handles tasks with a cron expression, and `core/dynamic_schedules/` handles dynamic schedules.
+`cron_scheduler.py` handles tasks with a cron expression, and `dynamic_scheduler.py` handles dynamic schedules.
 """
 
 from collections.abc import Container, Iterator, Mapping

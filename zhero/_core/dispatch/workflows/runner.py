@@ -44,7 +44,7 @@ from ...membership.member_list import MemberList
 from ...replication.log import LocalShards, ShardLog
 from ...replication.roles import Role
 from ...shard.batches import split_batch
-from ..failure_handlers import append_final
+from ..final_entries import append_final
 from ..remains import discard_failed_job
 from ..waiters import Waiters
 from .graph import MappedStep, WorkflowGraph, record_of, step_of

@@ -1,4 +1,4 @@
-"""Ends jobs: decides their final status, which are kept as failed jobs, and which leave another job behind.
+"""Ends jobs: decides their final status and output, which are kept as failed jobs, and which leave another job behind.
 
 The history, the counters and the workflows follow the entries that `append_final` appends.
 
