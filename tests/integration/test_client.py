@@ -618,7 +618,7 @@ def test_enqueue_fails_when_the_only_node_is_stopping(own_runtime_dir: Path) -> 
             node.set_capacity(1)
             await client.enqueue("add")
             node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))
-            with pytest.raises(NotRunning, match="stopping"):
+            with pytest.raises(NotReached, match="stopping"):
                 await client.enqueue("add")
 
     run_with_timeout(work())

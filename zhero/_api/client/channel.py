@@ -221,9 +221,7 @@ class RemoteChannel(Channel):
                 has_node = await self._choose_node(session.router, inbox, call)
         if has_node:
             try:
-                answer = await _explained(call, session.router.ask(call, may_merge=may_merge))
-                if not (type(answer) is Refused and answer.reason is Refusal.LEAVING and self._has_fallback(call)):
-                    return answer
+                return await _explained(call, session.router.ask(call, may_merge=may_merge))
             except NotSent as error:
                 if not self._has_fallback(call):
                     raise NotSent(f"{error}; nothing was enqueued") from None
@@ -289,8 +287,6 @@ class RemoteChannel(Channel):
                 answer = await _explained(call, self._enqueue_in_order(session, call, may_merge))
                 if type(answer) is not Refused:
                     return answer
-                if answer.reason is Refusal.LEAVING:
-                    raise NotSent(answer.detail)
                 if not await wait.wait_for_newer_node(call, answer, now_s() - called_at_s):
                     return answer
         except NotSent as error:

@@ -182,10 +182,11 @@ class Router:
                 try:
                     link = await self._find(deadline_s, avoided=refused_by, needs_serving=self._goes_to_inbox(call))
                 except NotSent as error:
-                    # A refusal would claim that nothing was enqueued.
-                    if refused_by and answer and not (may_have_run and type(call) is Enqueue):
+                    if refused_by and answer and type(call) is not Enqueue:
                         return answer
-                    raise unanswered_error(str(error), may_have_run=may_have_run) from None
+                    # For the caller of an enqueue, a cluster that is stopping is one that it cannot reach.
+                    reason = answer.detail if refused_by and isinstance(answer, Refused) else str(error)
+                    raise unanswered_error(reason, may_have_run=may_have_run) from None
             try:
                 answer = await link.ask(call)
             except NotReached as error:
