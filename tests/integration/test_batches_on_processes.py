@@ -93,7 +93,8 @@ def test_running_and_collected_jobs_survive_a_kill_and_a_restart(deployment, tmp
     assert keeper("results(range(35))") == doubles(range(35))
     counts = Counter(number for name, numbers in calls_in(tmp_path) if name == "second" for number in numbers)
     assert counts == Counter(range(35))
-    assert min(len(numbers) for _, numbers in calls_in(tmp_path)) > 1
+    # One death makes no item run alone. The interrupted items and the others can each leave a remainder of one.
+    assert [len(numbers) for name, numbers in calls_in(tmp_path) if name == "second"].count(1) <= 2
 
 
 @pytest.mark.release

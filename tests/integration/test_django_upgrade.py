@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 JOURNAL = {"ZHERO_DATA_DIR": "journal", "ZHERO_DURABILITY": "process"}
 NODE = f"""{ALONE}
 import datetime, django.core.wsgi
-from zhero._integrations.django.contract import task_backends
+from django.tasks import task_backends
 node = task_backends["default"]._process.hub()
 soon = tasks.add.using(run_after=datetime.datetime.now(datetime.UTC) + datetime.timedelta(seconds=0.2))
 """

@@ -249,11 +249,12 @@ def test_long_queue_needs_several_messages():
 
 @pytest.mark.parametrize("bound", [("UNREPLICATED_MAX_COUNT", 2), ("UNREPLICATED_MAX_BYTES", 2 * len(NO_PARAMS))])
 def test_records_are_bounded_until_their_entries_arrive(monkeypatch, bound):
-    monkeypatch.setattr(unreplicated, *bound)
     cluster, primary, witness = witnessed_cluster()
+    monkeypatch.setattr(unreplicated, *bound)  # The primary has its grant already, so only the witness has this bound.
     assert [confirm(witness, add(primary)) for _ in range(3)] == [True, True, False]
     primary.do(primary.engine.disk.handle_intake)
     cluster.run(100)
+    primary.do(primary.engine.disk.handle_intake)
     assert confirm(witness, add(primary))
 
 

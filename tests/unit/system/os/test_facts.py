@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import subprocess
 import sys
@@ -24,9 +25,10 @@ def test_process_exists_until_it_has_exited() -> None:
 
 def test_resident_memory_rises_and_falls() -> None:
     before = usage.resident_bytes()
-    data = b"x" * (64 * MIB)
-    during = usage.resident_bytes()
-    del data
+    with mmap.mmap(-1, 64 * MIB) as memory:  # The allocator could reuse memory that is resident already.
+        for _ in range(64):
+            memory.write(b"x" * MIB)
+        during = usage.resident_bytes()
     assert during - max(before, usage.resident_bytes()) > 32 * MIB
 
 

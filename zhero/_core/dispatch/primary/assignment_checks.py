@@ -86,7 +86,7 @@ class AssignmentChecks:
                     lost.append((log, [job for job in jobs if not self._worker.assignments.holds(job, log.id)]))
                 elif incarnation in self._member_list:
                     for first in range(0, len(jobs), workers.ASSIGN_MAX_COUNT):
-                        self._ask(log, incarnation, jobs[first : first + workers.ASSIGN_MAX_COUNT])
+                        self.ask(log, incarnation, jobs[first : first + workers.ASSIGN_MAX_COUNT])
         self._asked = {key: item for key, item in self._asked.items() if key in self._checked}
         return lost
 
@@ -97,7 +97,7 @@ class AssignmentChecks:
             return
         records = [log.shard.jobs.record(job) for job in message.jobs if job not in self._sender.unsent]
         if jobs := [record.job for record in records if record is not None and record.worker == sender]:
-            self._ask(log, sender, jobs)
+            self.ask(log, sender, jobs)
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
         """Yield the jobs that this node has refused to run, but that its shards still list as assigned to it.
@@ -139,7 +139,7 @@ class AssignmentChecks:
                     return self._check_at_ms
         return None
 
-    def _ask(self, log: ShardLog, worker: Incarnation, jobs: list[JobId]) -> None:
+    def ask(self, log: ShardLog, worker: Incarnation, jobs: list[JobId]) -> None:
         """Ask a worker about jobs that are assigned to it."""
         for job in jobs:
             if not self._is_current(log, job, log.last_index):

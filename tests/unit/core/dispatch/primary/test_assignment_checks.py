@@ -16,7 +16,7 @@ WORKER = Incarnation(NodeId(b"w" * 16), 1, 0)
 
 
 def asked_once():
-    log, checks = new_log("a"), AssignmentChecks(EffectBuffer())
+    log, checks = new_log("a"), AssignmentChecks(None, None, None, None, EffectBuffer())
     log.append(Put(HEADER, [(JOB, b"")], 1_000, 0))
     log.append(Assigned([JOB], WORKER))
     checks.ask(log, WORKER, [JOB])
