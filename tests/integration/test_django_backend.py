@@ -96,7 +96,7 @@ assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
 def test_call_with_ambiguous_argument_names_is_enqueued_in_the_wrapped_form(project):
     program = """
 from unittest import mock
-from zhero.django import backend
+from zhero._integrations.django import backend
 backend.submit_once = submit = mock.Mock(wraps=backend.submit_once)
 def is_routed_by_signature():
     template = submit.call_args.args[1].template
@@ -370,7 +370,7 @@ def test_dashboard_shows_the_return_value_of_a_django_task(project) -> None:
     program = """
 import asyncio
 from django.tasks import task_backends
-from zhero.web import screens
+from zhero._dashboard import screens
 job, hub = ended(tasks.add.enqueue(2, 3)), task_backends["default"]._process.hub()
 print(asyncio.run(screens.job(hub, {"id": job.id}))["job"]["result"])
 print(asyncio.run(screens.history(hub, {}))["jobs"][0]["result"])

@@ -18,7 +18,7 @@ TASKS["default"]["OPTIONS"]["outbox"] = True
 HEADER = """
 import os, signal, time, unittest
 from datetime import timedelta
-from zhero.outbox import outbox, rows, statement_thread
+from zhero._integrations.outbox import outbox, rows, statement_thread
 outbox.SWEEP_INTERVAL, rows.WRITER_HEAD_START_MS = timedelta(milliseconds=100), 0
 
 import django, psycopg, zhero.django

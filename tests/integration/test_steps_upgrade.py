@@ -36,6 +36,7 @@ def impatient():
     with contextlib.suppress(TimeoutError):
         (timer := threading.Timer(2, os.kill, [os.getpid(), signal.SIGALRM])).start()
         return answer.receive_sync()
+    timer.cancel()  # A replay starts the timer too, and it must not interrupt the next wait.
     return answer.receive_sync(key=0)
 """
 APPLICATION = """
