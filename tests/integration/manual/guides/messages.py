@@ -1,9 +1,11 @@
 import asyncio
 
+import pytest
 from carts import add_item, cart
 from myapp import payments
 from refunds import decide, refund, request_refund
 
+import zhero
 from zhero.testing import TestNode
 
 
@@ -16,7 +18,8 @@ async def main() -> None:
         assert not await decide(7, False)
         await node.resume(refund)
         assert await node.result("refund-7") == "paid"
-        assert not await decide(7, False)
+        with pytest.raises(zhero.JobNotFound):
+            await decide(7, False)
 
         await request_refund(8)
         await node.advance("3d")
