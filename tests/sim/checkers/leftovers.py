@@ -94,6 +94,10 @@ def _references(holder: object, holder_name: str) -> list[tuple[object, str]]:
     return [(item, holder_name) for item in gc.get_referents(holder)]
 
 
+_PACKAGES = ("zhero._core.", "zhero._model.schema.", "zhero._model.rules.")
+"""The packages whose objects make up the state of an engine."""
+
+
 def _is_container(item: object) -> bool:
     return isinstance(item, dict | list | tuple | set | frozenset | deque)
 
@@ -103,4 +107,4 @@ def _is_component(item: object) -> bool:
     # A `Header` can be cached after its last job has finished, and names the workflow of a step.
     # `Erasures` names each job that was erased by its id, because an absent member may return with it.
     is_exempt = isinstance(item, Enum | Compaction | Header | Erasures)
-    return type(item).__module__.startswith("zhero._core.") and not is_exempt
+    return type(item).__module__.startswith(_PACKAGES) and not is_exempt

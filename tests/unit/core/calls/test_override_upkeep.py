@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-import zhero._core
+import zhero
 from tests.support.engine_cluster import Cluster, form_cluster, owner_of
 from tests.support.exports import other_than_owner
 from tests.support.limits import params_for
@@ -24,7 +24,7 @@ from zhero._model.schema.messages import Frame
 from zhero._model.schema.overrides import LimitOverride, OverrideUpdates, SetLimit
 from zhero._model.schema.requests import GetStatus, PauseJobs
 
-CORE = str(Path(zhero._core.__file__).parent)
+CORE = tuple(str(Path(zhero.__file__).parent / name) for name in ("_core", "_model/schema", "_model/rules"))
 FEW, MANY = 10, 10_000
 
 
