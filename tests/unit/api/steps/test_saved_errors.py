@@ -15,6 +15,7 @@ import pytest
 import zhero
 from tests.support.steps import DAY, run_job
 from zhero._api.steps.saved_errors import dump_error, load_error
+from zhero._model.codec.values import decode, encode
 from zhero.testing import TestNode
 
 approval = zhero.Message("approval", bool)
@@ -48,6 +49,13 @@ def copy_of(error):
 def test_copy_has_the_class_the_text_and_the_plain_attributes(error):
     copy = copy_of(error)
     assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
+
+
+def test_saved_error_of_the_previous_release_keeps_its_class():
+    name, classes, *rest = decode(dump_error(zhero.JobNotFound("gone")))
+    assert classes[0] == ["zhero", "JobNotFound"]
+    stored = [["zhero.errors" if module == "zhero" else module, kind] for module, kind in classes]
+    assert type(load_error("pay", encode([name, stored, *rest], "error"))) is zhero.JobNotFound
 
 
 def test_error_whose_class_cannot_be_rebuilt_becomes_step_failed():
