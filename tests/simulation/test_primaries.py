@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.environment.disk import SimDisk
+from tests.sim.runner import run_seed
 from tests.sim.scenario import DiskScenario, Scenario
 from tests.sim.simulation import Simulation
 from tests.sim.trace import InvariantViolation
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
+from zhero._core.calls.transfers import Transfers
 
 
 def start_from_journals(*disks: SimDisk) -> Simulation:
@@ -35,6 +37,17 @@ def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_pri
     simulation.run_until(30_000_000)
     jobs = [job for node in simulation.live_nodes for job in node.engine.status.shards.own.shard.jobs.live()]
     assert sorted(jobs) == [1, 2, 3, 11, 12, 13]
+
+
+@pytest.mark.release
+def test_transfer_that_waits_for_a_blocked_backup_is_no_second_primary() -> None:
+    assert not run_seed(910019, profile="small").violation
+
+
+@pytest.mark.release
+def test_committed_transfer_that_is_never_confirmed_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Transfers, "_confirm", lambda *_: None)
+    assert "P2: a job has two primaries" in run_seed(910019, profile="small").violation
 
 
 def test_job_with_two_primaries_is_detected() -> None:

@@ -3,11 +3,17 @@
 No single node can see this state, and its consequences may appear minutes later or never. The checker therefore
 inspects all nodes together, four times per second. The state may exist briefly while messages are in flight. The
 checker fails if it lasts for `TOLERATED_US` while no network traffic is blocked.
+
+In a transfer, both shards have the job until the owner has committed it, and neither can start it. That lasts for as
+long as the owner's backup is blocked, so the time begins with the commit.
 """
 
 from collections.abc import Iterable
+from itertools import permutations
 
+from zhero._core.replication.log import ShardLog
 from zhero._core.replication.roles import Role
+from zhero._core.shard.lineage import log_id_of
 from zhero._model.schema.ids import JobId
 
 from ..environment.routes import SimRoutes
@@ -49,15 +55,25 @@ class PrimaryChecker:
 
 def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...], JobId | None]:
     """Return each pair of nodes that are both primary for one job, with an example of such a job."""
-    primaries: dict[JobId, SimNode] = {}
+    primaries: dict[JobId, tuple[SimNode, ShardLog]] = {}
     found: dict[tuple[str, ...], JobId | None] = {}
     for node in live_nodes:
         for log in node.engine.status.shards:
             for job in () if log.role is not Role.SERVING else log.shard.jobs.live():
-                other = primaries.setdefault(job, node)
-                if other is not node and _know_each_other(node, other):
+                other, other_log = primaries.setdefault(job, (node, log))
+                if other is not node and _know_each_other(node, other) and not _awaits_commit(job, log, other_log):
                     found["P2: a job has two primaries:", *sorted((node.address, other.address))] = job
     return found
+
+
+def _awaits_commit(job: JobId, *logs: ShardLog) -> bool:
+    """Return whether one shard is transferring the job to the other, which has not committed it yet."""
+    return any(
+        log_id == log_id_of(target.id) and index > target.durable_index(target.shard.limits.backups)
+        for source, target in permutations(logs)
+        if source.shard.jobs.is_transferring(job)
+        for _, log_id, index in target.shard.lineage.export([job])
+    )
 
 
 def _know_each_other(first: SimNode, second: SimNode) -> bool:
