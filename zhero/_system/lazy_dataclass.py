@@ -30,11 +30,13 @@ else:
         def decorate(cls):
             body = {name: value for name, value in vars(cls).items() if name not in ("__dict__", "__weakref__")}
             names = tuple(cls.__annotations__)
-            lazy = _LazyFields({name: body.pop(name) for name in names if name in body}, frozen)
+            declared = {name: body.pop(name) for name in names if name in body}
+            lazy = _LazyFields(declared, frozen)
             methods = _FROZEN if frozen else {"__hash__": None}
             if repr:
-                methods = {"__repr__": _repr, **methods}
-            get_values = attrgetter(*names) if names else _no_values
+                methods = {"__repr__": _make_repr(_fields_with("repr", names, declared)), **methods}
+            compared = _fields_with("compare", names, declared)
+            get_values = attrgetter(*compared) if compared else _no_values
             body.update(
                 __annotations__=cls.__annotations__, __slots__=names, __match_args__=names, __init__=lazy.make_init()
             )
@@ -44,6 +46,11 @@ else:
             return lazy.kind
 
         return decorate
+
+    def _fields_with(option, names, declared):
+        """Return the names of the fields whose `field(...)` does not turn this option off."""
+        fields = {name: value for name, value in declared.items() if type(value) is dataclasses.Field}
+        return [name for name in names if name not in fields or getattr(fields[name], option)]
 
     class _LazyFields:
         """A descriptor that builds a class's `__dataclass_fields__` on first use.
@@ -119,9 +126,12 @@ else:
     def _no_values(instance):
         return ()
 
-    def _repr(self):
-        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__match_args__)
-        return f"{self.__class__.__qualname__}({arguments})"
+    def _make_repr(names):
+        def __repr__(self):
+            arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
+            return f"{self.__class__.__qualname__}({arguments})"
+
+        return __repr__
 
     def _refuse_to_set(self, name, value):
         raise dataclasses.FrozenInstanceError(f"cannot assign to field {name!r}")

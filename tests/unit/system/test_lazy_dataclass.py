@@ -58,6 +58,17 @@ def test_frozen_instance_rejects_assignment(decorate: Any) -> None:
         make_parcel_class(decorate, frozen=True)("ann", "bob").to = "eve"
 
 
+def test_fields_can_be_left_out_of_comparisons_and_the_repr(decorate: Any) -> None:
+    @decorate(slots=True, frozen=True)
+    class Login:
+        name: str
+        secret: str = field(default="", repr=False)
+        at_ms: int = field(default=0, compare=False)
+
+    assert len({Login("a", "x", 1), Login("a", "x", 2), Login("a", "y", 1)}) == 2
+    assert repr(Login("a", "x", 1)).endswith("Login(name='a', at_ms=1)")
+
+
 def test_class_without_fields_works(decorate: Any) -> None:
     cls = decorate(slots=True)(type("Empty", (), {}))
     assert cls() == cls()
