@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.sim.environment.disk import SimDisk
-from tests.sim.runner import run_seed
 from tests.sim.scenario import DiskScenario, Scenario
 from tests.sim.simulation import Simulation
+from tests.sim.tasks import SimTask
 from tests.sim.trace import InvariantViolation
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
+from tests.support.scripts import Script
 from zhero._core.calls.transfers import Transfers
+from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.limits import Limits
+from zhero._model.schema.values import TaskSpec
 
 
 def start_from_journals(*disks: SimDisk) -> Simulation:
@@ -39,15 +45,31 @@ def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_pri
     assert sorted(jobs) == [1, 2, 3, 11, 12, 13]
 
 
-@pytest.mark.release
+def transfer_while_the_backup_is_blocked() -> Script:
+    """Let the owner import a job of "b" while "c", one of its two backups, is blocked."""
+    quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+    script = Script(*"abc", tasks=[quick], workers=0, limits=Limits(backups=2))
+    script.form_cluster(*"abc")
+    job = script.enqueue("b", quick)
+    script.wait(seconds=1)
+    script.deploy("b", [replace(quick.spec, limits=(LimitSpec("quick()", 1),))])
+    script.wait_until(lambda: job in script.delayed_queue("a").shard)
+    script.block_loop("c", seconds=6)
+    script.wait(seconds=5)
+    owns_job = job in script.node("b").engine.status.shards.own.shard
+    script.require(owns_job and job in script.delayed_queue("a").shard, "both shards have the job")
+    return script
+
+
 def test_transfer_that_waits_for_a_blocked_backup_is_no_second_primary() -> None:
-    assert not run_seed(910019, profile="small").violation
+    transfer_while_the_backup_is_blocked().wait(seconds=10)
 
 
-@pytest.mark.release
 def test_committed_transfer_that_is_never_confirmed_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Transfers, "_confirm", lambda *_: None)
-    assert "P2: a job has two primaries" in run_seed(910019, profile="small").violation
+    script = transfer_while_the_backup_is_blocked()
+    with pytest.raises(InvariantViolation, match="P2: a job has two primaries"):
+        script.wait(seconds=10)
 
 
 def test_job_with_two_primaries_is_detected() -> None:

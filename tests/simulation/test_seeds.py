@@ -105,9 +105,9 @@ def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, caps
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none", "--features", "none"]) == 1
     output = capsys.readouterr().out
     assert "python -m tests.sim --seed 5 --trace" in output
-    assert "never received" in output
+    assert "P7: a caller" in output
     assert main(["--seed", "5", "--disks", "none", "--features", "none"]) == 1
-    assert "never received" in capsys.readouterr().out
+    assert "P7: a caller" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -55,9 +55,11 @@ class CheckpointChecker:
         if not isinstance(call, SaveCheckpoint) or answer != ActionResult(True):
             return
         history = self._histories.jobs[call.job]
-        attempts = [item.run.attempt for item in history.runs if item.at_us < since_us]
-        # If the attempts have ever gone back or been repeated, a shard may still have the earlier run.
-        is_outdated = 0 < call.attempt < max(attempts, default=0) and attempts == sorted(set(attempts))
+        latest = max((item.run.attempt for item in history.runs if item.at_us < since_us), default=0)
+        # If the attempts have ever gone back or been repeated, a shard may still have the earlier run. That includes
+        # the run that has sent this call, whose start can be recorded after the call.
+        attempts = [item.run.attempt for item in history.runs]
+        is_outdated = 0 < call.attempt < latest and attempts == sorted(set(attempts))
         if is_outdated and not self._find_exemption(history, since_us, at_us):
             raise InvariantViolation(
                 f"P9: an append of attempt {call.attempt} was accepted after a later run", call.job

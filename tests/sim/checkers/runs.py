@@ -32,6 +32,7 @@ from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
+from .copies import witnessed_jobs
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, ObservedEnqueue, ObservedRun, runs_again
 from .repeated_calls import RepeatedCalls
@@ -331,7 +332,8 @@ class RunChecker:
         fault_history, processes = self._fault_history, self._fault_history.processes
         job = history.job
         copies = [(node, shard) for node in processes if node.has_exited for shard in _copies(node) if job in shard]
-        if not fault_history.find_fault([node for node, _ in copies], history.stored_since_us):
+        witnesses = [node for node in processes if node.has_exited and job in witnessed_jobs(node)]
+        if not fault_history.find_fault([*[node for node, _ in copies], *witnesses], history.stored_since_us):
             return False
         # A journal that has returned counts as absent until its node has met the others.
         live = [node for node in processes if not node.has_exited]

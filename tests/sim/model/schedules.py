@@ -103,7 +103,7 @@ class ScheduleModel:
         for schedule in self._schedules.values():
             if schedule.running not in self._job_model.state.jobs:  # The run was withdrawn, because its task is gone.
                 schedule.running = NO_JOB
-        self._check_waiters()
+        self._check_waiters(step)
         self._compare(step)
 
     def next_occurrences(self) -> list[tuple[str, JobId]]:
@@ -261,12 +261,16 @@ class ScheduleModel:
             self._stop(schedule)
             self._coverage["task stopped by an error"] += 1
 
-    def _check_waiters(self) -> None:
+    def _check_waiters(self, step: TraceStep) -> None:
         """Check that cancelling the next job of a periodic task notifies the callers that wait for that job."""
         for job in self._cancelled:
             if self._job_model.state.is_awaited(job):
                 raise InvariantViolation("P7: a caller is still waiting for a periodic job that was cancelled", job)
         for job, answer in self._job_model.reply_model.occurrence_answers:
+            # The next run of a task that a deploy has removed is not cancelled, because the task may return.
+            is_gone = step.method == "define" and all(job != planned for _, planned in self.next_occurrences())
+            if is_gone and isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB:
+                continue
             if job not in self._cancelled or answer != JobResult(job, Outcome(Status.CANCELLED)):
                 raise InvariantViolation(
                     f"P7: a call that waits for a future periodic job got the wrong reply {format_value(answer)}", job
