@@ -20,6 +20,7 @@ from tests.support.ports import free_port
 from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._core.failover import awaited_journals
+from zhero._core.membership.member_list import MemberList
 from zhero._runtime.driver import adoption
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -145,6 +146,29 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
         await finished.result()
         assert (await finished.cancel(), await node.cancel(finished.id)) == (False, False)
         assert (await client.job(finished.id)).status == "succeeded"
+
+
+async def test_history_answers_for_finished_jobs_while_a_partition_is_possible(tmp_path, monkeypatch):
+    monkeypatch.setattr(MemberList, "may_accept_jobs_elsewhere", lambda _: True)
+    options = {"data_dir": tmp_path / "data", "cluster": "shop"}
+    async with zhero.Node([double], **options) as old:
+        jobs = [await old.enqueue(double, {"x": 2}, id=key) for key in (None, "own-id")]
+        assert [await job.result() for job in jobs] == [4, 4]
+    for file in old.settings.data_dir.glob("*/journal.sqlite*"):  # Only the history is left.
+        file.unlink()
+
+    async with zhero.Node([double], **options) as node:
+        for job in jobs:
+            assert await node.result(job.id) == await (await double.get_job(job.id)).result() == 4
+            assert (await node.job(job.id)).status == "succeeded"
+        with pytest.raises(zhero.JobNotFound, match="its status is succeeded"):
+            await node.retry(jobs[0].id)
+        for call in (node.result, node.job, node.cancel, node.retry, double.get_job):
+            for job_id in ("0" * 31 + "1", "elsewhere"):
+                with pytest.raises(zhero.JobOutOfReach, match="network partition"):
+                    await call(job_id)
+        with pytest.raises(zhero.JobOutOfReach):
+            await node.erase("elsewhere")
 
 
 @pytest.mark.release

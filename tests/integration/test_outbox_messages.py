@@ -15,6 +15,7 @@ from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
 from zhero._api.queries import outboxed_jobs
 from zhero._api.steps.sending import Sending, deliver
+from zhero._core.membership.member_list import MemberList
 from zhero._integrations.outbox import rows
 from zhero._integrations.outbox.messages import pack_message, unpack_message
 from zhero._integrations.outbox.outbox import TableOutbox
@@ -195,6 +196,23 @@ def test_message_for_an_unknown_job_is_dropped_and_a_damaged_row_stays(
         assert "message dropped name=chat id=unknown" in caplog.text
         with pytest.raises(zhero.JobNotFound):
             chat.send_sync("unknown", 1)
+
+
+def test_message_for_a_job_across_a_partition_stays_and_holds_up_no_other(outbox, transaction, engine, monkeypatch):
+    monkeypatch.setattr(MemberList, "may_accept_jobs_elsewhere", lambda _: True)
+    with running(collect, outbox.task) as node:
+        with transaction() as session:
+            outbox.send(session, approval, "elsewhere", True)
+            near = outbox.enqueue(session, collect)
+            outbox.send(session, chat, near, 0)
+        assert approval.send_sync(near, False)  # This waits for the job's row.
+        assert node.result_sync(near, timeout=30) == [False]
+        until_sync(lambda: column(engine, "job") == ["elsewhere"] and all(column(engine, "error")))
+        assert "network partition" in column(engine, "error")[0]
+
+        job = collect.options(id="elsewhere").enqueue_sync()
+        chat.send_sync(job.id, 0)
+        assert job.result_sync(timeout=30) == [True]
 
 
 def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):

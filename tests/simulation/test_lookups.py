@@ -170,6 +170,27 @@ def test_job_of_a_lost_shard_is_out_of_reach_until_its_journal_returns() -> None
     expect_prompt_refusals(script, "abc", seconds=0.1)
 
 
+def test_job_across_a_partition_is_out_of_reach_until_the_network_heals() -> None:
+    script = cluster("abcd")
+    remove_workers(script)
+    script.stop("d")
+    for name in "abd":
+        script.cut("c", name)
+    script.wait(seconds=15)
+    script.start("d")  # This node has not seen "c" die.
+    script.wait(seconds=8)
+    job = script.enqueue("c", QUICK, delay_s=3_600)
+    enqueue_with_id(script, "c", "order-1")
+    calls = [FindJob(job), AwaitResult(job), CancelJob(job), FindJob(NO_JOB, "order-1")]
+    expect_doubt(script, "abd", calls, Blocker.PARTITION)
+
+    script.heal_network()
+    script.wait_until_healthy()
+    assert isinstance(script.call("a", FindJob(job)), JobList)
+    script.wait(seconds=2)
+    expect_prompt_refusals(script, "abcd", seconds=0.1)
+
+
 def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> None:
     script = cluster()
     script.node("b").engine.disk.set_blocker(Blocker.UNUSED_JOURNAL, True)

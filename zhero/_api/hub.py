@@ -42,7 +42,7 @@ from zhero._runtime.history.arguments import parse_search, parse_series, parse_t
 from zhero._runtime.history.rows import SCHEDULE_PREFIX
 from zhero._runtime.history.views import HistoryPage, LastRuns, Timeline
 from zhero._system.diagnostics.logger import LOG
-from zhero._system.errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid, ResultExpired, TaskNotFound
+from zhero._system.errors import NO_MEMBER_HAS_JOB, ParamsInvalid, ResultExpired, TaskNotFound
 from zhero._system.units import Duration
 
 from .commits.after_commit import ask_or_keep
@@ -191,7 +191,7 @@ class Hub(HubBase):
             return await jobs.with_job_id(self._channel, job_id, wait, limit_s)
         except ResultExpired:
             raise
-        except JobNotFound:  # The history can keep a custom id for longer than `id_ttl`.
+        except NO_MEMBER_HAS_JOB:  # The history can keep a custom id for longer than `id_ttl`.
             if (job := await jobs.find_key_in_history(self._channel, job_id)) is None:
                 raise
         return await wait(job)
@@ -890,7 +890,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
-            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
+            JobOutOfReach: No member has the schedule, but an unreachable node or an unused journal may have it.
         """
         await schedules.change(self._channel, "pause", name)
 
@@ -902,7 +902,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
-            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
+            JobOutOfReach: No member has the schedule, but an unreachable node or an unused journal may have it.
         """
         await schedules.change(self._channel, "resume", name)
 
@@ -918,7 +918,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
-            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
+            JobOutOfReach: No member has the schedule, but an unreachable node or an unused journal may have it.
         """
         return await schedules.run_now(self, name, options)
 
@@ -932,7 +932,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: No schedule has this name.
-            JobOutOfReach: No member has the schedule, but the delayed queue is lost or a journal is unused.
+            JobOutOfReach: No member has the schedule, but an unreachable node or an unused journal may have it.
         """
         await schedules.change(self._channel, "remove", name)
 

@@ -17,7 +17,7 @@ from zhero._api.tasks.template import JobTemplate
 from zhero._model.views.internal_tasks import fold_internal_tasks
 from zhero._model.views.job_notes import return_value
 from zhero._model.views.outcomes import Outcomes
-from zhero._system.errors import JobNotFound
+from zhero._system.errors import NO_MEMBER_HAS_JOB
 
 from .durable_steps import send
 from .durations import durations
@@ -100,7 +100,7 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         count = await client.retry_failed(**filter_of(args, args.all).keywords, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} will run again")
         return True
-    with suppress(JobNotFound):  # The history may have the job.
+    with suppress(*NO_MEMBER_HAS_JOB):  # The history may have the job.
         if await client.retry(args.id, from_step=args.from_step):
             return True
     return report_if_failed(False, f"job {args.id} was not retried, because {await why_not_retried(client, args.id)}")

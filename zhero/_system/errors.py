@@ -167,10 +167,10 @@ class ResultExpired(JobNotFound):
 
 
 class JobOutOfReach(NotReached):
-    """No member has the job, but it may be in a shard that is lost, or in a journal that no node uses.
+    """No member has the job, but it may be across a network partition, in a lost shard or in an unused journal.
 
     Do not enqueue the job again unless it may run twice: it continues if its node or its journal returns. `zhero
-    status` shows the cause. A loss is remembered for 24 hours, or until its jobs return.
+    status` shows the cause. An unreachable member or a loss is remembered for 24 hours, or until it returns.
     """
 
 

@@ -18,7 +18,7 @@ from zhero._runtime.executor.django_connections import connections_in_atomic, is
 from zhero._runtime.executor.django_sessions import uses_django
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.diagnostics.private_names import has_private_names
-from zhero._system.errors import AlreadyQueued, JobNotFound, ParamsInvalid
+from zhero._system.errors import NO_MEMBER_HAS_JOB, AlreadyQueued, JobNotFound, ParamsInvalid
 from zhero._system.units import Duration
 
 from ..streams.reader import find_target
@@ -64,7 +64,7 @@ class _DeferredJob(Job[Any]):
         if self.error is not None:
             raise self.error
         if self.is_in_outbox:
-            with suppress(JobNotFound):  # The caller's own request also reads the history.
+            with suppress(*NO_MEMBER_HAS_JOB):  # The caller's own request also reads the history.
                 await find_target(self._channel, self.id, wait_s)
             self.is_in_outbox = False
 

@@ -17,7 +17,7 @@ from zhero._runtime.channel import Channel
 from zhero._runtime.history.queries import children_of
 from zhero._system.errors import NO_MEMBER_HAS_JOB, JobNotFound, ParamsInvalid
 
-from .jobs import check_job_id, find, find_in_history, queued_view
+from .jobs import check_job_id, find, find_in_history, queued_view, require_within_reach
 
 ROUNDS_COUNT = 2
 """The rounds of an erasure. The second finds the jobs that were accepted or started until the first had ended."""
@@ -70,6 +70,7 @@ async def _jobs_with_id(channel: Channel, job_id: str) -> list[JobId]:
         raise ParamsInvalid(f"jobs of the tasks {', '.join(names)} have the id {job_id!r}: erase them by their tags")
     # A generated id is erased even if no member knows it, because an absent member may have the job.
     if not (jobs := [*tasks] or [*filter(None, [parse_job_id(job_id)])]):
+        await require_within_reach(channel, job_id)
         raise JobNotFound(f"job {job_id!r} is not known: either it never existed, or nothing is left of it")
     return jobs
 

@@ -281,7 +281,7 @@ async def explaining_absence[R](channel: Channel, job_id: str, operation: Awaita
     """Await an operation on a failed job. If it does not find the job because that has finished, say how."""
     try:
         return await operation
-    except JobNotFound as error:
+    except NO_MEMBER_HAS_JOB as error:
         try:
             view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))
         except JobNotFound, NotReached:

@@ -11,7 +11,7 @@ from zhero._model.schema.requests import AwaitResult, JobResult
 from zhero._model.views.outboxes import RELAY_WAIT_S, TASK_PREFIX
 from zhero._runtime.channel import Channel, task_names
 from zhero._system.concurrency.blocking import in_thread, running_loop, sleep
-from zhero._system.errors import JobNotFound, NotReached
+from zhero._system.errors import NO_MEMBER_HAS_JOB, NotReached
 
 from . import jobs
 
@@ -38,7 +38,7 @@ async def await_relay[T](
     """Look up a job with `find`. If an outbox has the job, or may have it, wait until it is relayed."""
     try:
         return await find(channel, job_id)
-    except JobNotFound:
+    except NO_MEMBER_HAS_JOB:
         outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
         if not outboxes:
             raise
@@ -50,7 +50,7 @@ async def await_relay[T](
         is_waiting = check() if running_loop() is None else await in_thread("zhero-outbox-check", check)
         try:
             return await find(channel, job_id)
-        except JobNotFound:
+        except NO_MEMBER_HAS_JOB:
             is_late = time.monotonic() >= until_s
             if is_waiting and is_late:
                 raise NotReached(f"job {job_id!r} is still in the outbox: `zhero status` shows why") from None
@@ -79,5 +79,5 @@ async def _has_finished(channel: Channel, job_id: str) -> bool:
 
     try:
         return await jobs.with_job_id(channel, job_id, has_outcome)
-    except JobNotFound:
+    except NO_MEMBER_HAS_JOB:
         return False

@@ -5,7 +5,7 @@ from typing import Protocol
 
 from zhero._model.schema.stored_as_jobs import WORKFLOW_TASK
 from zhero._model.views.models import JobView
-from zhero._system.errors import JobNotFound
+from zhero._system.errors import NO_MEMBER_HAS_JOB
 
 from .broadcasts import is_broadcast
 from .workflows import WorkflowView
@@ -23,7 +23,7 @@ async def why_not_retried(hub: JobLookups, job_id: str) -> str:
     """Return the words after "because" for a job on which `Hub.retry` has had no effect."""
     try:
         view = await hub._queued_job(job_id)  # pyright: ignore[reportPrivateUsage]
-    except JobNotFound:
+    except NO_MEMBER_HAS_JOB:
         view = await hub.job(job_id)
         if is_broadcast(view) and view.stage == "failed":
             return f"it is a broadcast: retry its members' jobs, which `zhero job {shlex.quote(job_id)}` lists"

@@ -12,7 +12,7 @@ from zhero._model.schema.requests import FindJob
 from zhero._model.views.models import JobView
 from zhero._model.views.outcomes import Outcomes
 from zhero._runtime.channel import Channel, HasChannel, channel_of
-from zhero._system.errors import JobFailed, JobNotFound, NotReached, ResultExpired
+from zhero._system.errors import NO_MEMBER_HAS_JOB, JobFailed, JobNotFound, NotReached, ResultExpired
 
 from ..queries.changes import Changes
 from ..queries.jobs import look_up_view, queued_view, with_job_id
@@ -37,7 +37,7 @@ async def find_state(hub: ResultSource, job_id: str) -> tuple[State, JobId | Non
     async def find(job: JobId) -> tuple[State, JobId]:
         return _state_of(job_id, await queued_view(channel_of(hub), job)), job
 
-    with suppress(JobNotFound):  # The job has finished, or has never existed.
+    with suppress(*NO_MEMBER_HAS_JOB):  # The job has finished, or has never existed.
         return await with_job_id(channel_of(hub), job_id, find)
     return {"id": job_id, "state": await _final_state(hub, job_id, RESULT_TIMEOUT_S)}, None
 

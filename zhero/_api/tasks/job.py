@@ -370,11 +370,13 @@ class Job(Generic[R_co]):
 
         try:
             outcome = await outcome_from_history(self._channel, self._id, self.id)
-        except ResultExpired, NotReached:
+        except (ResultExpired, NotReached) as error:
             if type(answer) is JobResult:  # The error of an evicted result is more exact.
                 return answer
+            if _is_in_doubt(answer) and isinstance(error, ResultExpired) and not error.status:
+                return answer  # The history does not show that the job has finished.
             raise
-        if outcome is None and self._is_known and type(answer) is not JobResult:
+        if outcome is None and self._is_known and type(answer) is not JobResult and not _is_in_doubt(answer):
             raise result_expired(self.id)
         return answer if outcome is None else JobResult(self._id, outcome)
 
@@ -433,8 +435,13 @@ class Job(Generic[R_co]):
 
 
 def _needs_history(answer: Answer) -> bool:
-    """Return whether an answer shows that no primary has the job's result, because it has expired or was evicted."""
+    """Return whether an answer shows that no primary has the job's result, so that only the history can have it."""
     if type(answer) is JobResult:
         failure = answer.outcome.failure
         return failure is not None and failure.kind == RESULT_EVICTED and answer.outcome.status is Status.SUCCEEDED
-    return type(answer) is Refused and answer.reason is Refusal.UNKNOWN_JOB
+    return _is_in_doubt(answer) or (type(answer) is Refused and answer.reason is Refusal.UNKNOWN_JOB)
+
+
+def _is_in_doubt(answer: Answer) -> bool:
+    """Return whether an answer shows that no member has the job, although it may exist out of reach."""
+    return type(answer) is Refused and answer.reason is Refusal.NOT_PRIMARY and bool(answer.doubt)

@@ -32,7 +32,7 @@ async def find_job(channel: Channel, definition: TaskDefinition, job_id: object)
             continue
         except JobOutOfReach as error:
             doubt = doubt or error
-    if doubt is not None and parse_job_id(job_id) is None:  # Only the loss of the delayed queue affects a custom id.
+    if doubt is not None and parse_job_id(job_id) is None:  # The loss of an own shard affects no custom id.
         doubt = None
         await jobs.require_within_reach(channel, job_id)
     raise doubt or JobNotFound(f"task {task} has no job {job_id[:200]!r}: {problem}")

@@ -650,6 +650,20 @@ class MemberList:
         """Return whether a former member may have gone on with its own copies of jobs."""
         return not all(map(self.has_stopped_for_certain, self.departed))
 
+    def may_accept_jobs_elsewhere(self) -> bool:
+        """Return whether a member that this node has lost may be accepting jobs of which no member here knows."""
+        # Each new node would renew the age of a death that it has only been told of, so only a witness counts.
+        return any(
+            not (departed.info.is_recovery_node or self.is_superseded(incarnation) or self.uses_directory_of(departed))
+            for incarnation, departed in self.departed.items()
+            if departed.state is MemberState.DEAD and departed.was_member and not departed.is_confirmed
+        )
+
+    def uses_directory_of(self, departed: DepartedMember) -> bool:
+        """Return whether a live member has the node id or the data directory of a former member."""
+        node = departed.info.incarnation.node  # A node keeps its id only together with its journal.
+        return any(it.incarnation.node == node or it.directory_id == departed.directory_id != 0 for it in self)
+
     def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         """Move a member that has died or left from the live members to `departed`.
 

@@ -94,7 +94,13 @@ class Readiness:
         # Only a delayed shard stores custom ids.
         if any(loss.shard_id.name == "delayed" or not is_custom_id for loss in losses):
             return Blocker.LOSS
-        return self._first_stated(Blocker.UNUSED_JOURNAL)
+        return self._first_stated(Blocker.UNUSED_JOURNAL) or self.why_not_deny_after_death
+
+    @property
+    def why_not_deny_after_death(self) -> Blocker | None:
+        """The reason why a dead member may have jobs of which no replica exists here. A minority accepts none."""
+        is_possible = not self._majority.is_enabled and self._members.may_accept_jobs_elsewhere()
+        return Blocker.PARTITION if is_possible else None
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""

@@ -30,6 +30,7 @@ from zhero._runtime.executor.context import RUNNING
 from zhero._runtime.settings.process_kind import is_test
 from zhero._system.concurrency.blocking import running_loop
 from zhero._system.errors import (
+    NO_MEMBER_HAS_JOB,
     ConfigError,
     JobExpired,
     JobFailed,
@@ -531,7 +532,7 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[_Queued | None, Any]:
                 return None, result.result()
         try:
             return await view, None
-        except JobNotFound:  # it has succeeded, or it never existed
+        except NO_MEMBER_HAS_JOB:  # it has succeeded, or it never existed
             return None, await hub.result(job_id, RESULT_WAIT_S)
     finally:
         for lookup in lookups:

@@ -22,7 +22,7 @@ from zhero._model.views.outboxes import RELAY_WAIT_S
 from zhero._runtime.channel import Channel
 from zhero._system.concurrency.blocking import result_of, running_loop
 from zhero._system.diagnostics.logger import LOG
-from zhero._system.errors import JobNotFound, NotAccepted, ParamsInvalid, QueueFull, TaskInvalid
+from zhero._system.errors import JobNotFound, JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull, TaskInvalid
 
 from .table import Row
 
@@ -84,7 +84,8 @@ async def _deliver_row(channel: Channel, row: Row) -> str | None:
         sending = sending._replace(key=f"outbox {row.id}")
     try:
         await _deliver_or_drop(channel, sending, wait_s)
-    except (NotAccepted, ParamsInvalid, QueueFull) as error:
+    # A job can be out of reach for hours. Its messages wait, and must not hold up the other rows.
+    except (JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull) as error:
         return f"message {sending.name}: {error}"
     return None
 

@@ -39,6 +39,7 @@ class Blocker(Enum):
     UNUSED_JOURNAL = "a journal that no node uses has jobs"
     ERASURE = "it is removing erased jobs from its queues"
     LOSS = "all copies of some jobs are out of reach"
+    PARTITION = "a member has become unreachable, and may be running on the other side of a network partition"
 
 
 @dataclass(frozen=True, slots=True)

@@ -196,7 +196,7 @@ async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
             except JobOutOfReach:
                 raise JobOutOfReach(
                     f"cannot tell whether the dynamic schedule {_SHORT.repr(name)} exists: no member has it, but it "
-                    "may be in a lost shard or an unused journal. See `zhero status`"
+                    "may be on an unreachable node or in an unused journal. See `zhero status`"
                 ) from None
     if record is None:
         raise JobNotFound(f"there is no dynamic schedule named {_SHORT.repr(name)}")
