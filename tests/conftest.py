@@ -127,7 +127,7 @@ def unchanged_logger() -> Iterator[None]:
     logger = logging.getLogger("zhero")
     level, handlers, propagate = logger.level, [*logger.handlers], logger.propagate
     yield
-    logger.handlers, logger.propagate = handlers, propagate
+    logger.handlers, logger.propagate, logger.disabled = handlers, propagate, False
     logger.setLevel(level)
 
 
