@@ -20,7 +20,7 @@ from tests.support.ports import free_port
 from tests.support.seeds import variants
 from tests.support.waiting import until
 from zhero._core.failover import awaited_journals
-from zhero._core.membership.member_list import MemberList
+from zhero._core.membership.missing import MissingMembers
 from zhero._runtime.driver import adoption
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
@@ -149,7 +149,7 @@ async def test_job_in_a_journal_that_cannot_be_recovered_is_out_of_reach(tmp_pat
 
 
 async def test_history_answers_for_finished_jobs_while_a_partition_is_possible(tmp_path, monkeypatch):
-    monkeypatch.setattr(MemberList, "may_accept_jobs_elsewhere", lambda _: True)
+    monkeypatch.setattr(MissingMembers, "has_any", lambda *_: True)
     options = {"data_dir": tmp_path / "data", "cluster": "shop"}
     async with zhero.Node([double], **options) as old:
         jobs = [await old.enqueue(double, {"x": 2}, id=key) for key in (None, "own-id")]
@@ -163,6 +163,9 @@ async def test_history_answers_for_finished_jobs_while_a_partition_is_possible(t
             assert (await node.job(job.id)).status == "succeeded"
         with pytest.raises(zhero.JobNotFound, match="its status is succeeded"):
             await node.retry(jobs[0].id)
+        assert await node.cancel(jobs[0].id) is False
+        with pytest.raises(zhero.JobNotFound):
+            await zhero.Message("approval", bool).send(jobs[0].id, True)
         for call in (node.result, node.job, node.cancel, node.retry, double.get_job):
             for job_id in ("0" * 31 + "1", "elsewhere"):
                 with pytest.raises(zhero.JobOutOfReach, match="network partition"):

@@ -15,7 +15,7 @@ from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
 from zhero._api.queries import outboxed_jobs
 from zhero._api.steps.sending import Sending, deliver
-from zhero._core.membership.member_list import MemberList
+from zhero._core.membership.missing import MissingMembers
 from zhero._integrations.outbox import rows
 from zhero._integrations.outbox.messages import pack_message, unpack_message
 from zhero._integrations.outbox.outbox import TableOutbox
@@ -199,7 +199,7 @@ def test_message_for_an_unknown_job_is_dropped_and_a_damaged_row_stays(
 
 
 def test_message_for_a_job_across_a_partition_stays_and_holds_up_no_other(outbox, transaction, engine, monkeypatch):
-    monkeypatch.setattr(MemberList, "may_accept_jobs_elsewhere", lambda _: True)
+    monkeypatch.setattr(MissingMembers, "has_any", lambda *_: True)
     with running(collect, outbox.task) as node:
         with transaction() as session:
             outbox.send(session, approval, "elsewhere", True)
@@ -229,7 +229,6 @@ def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):
 UPGRADED_APPLICATION = """
 import sys, sqlalchemy as sa, zhero
 from sqlalchemy.orm import Session
-from zhero._integrations.outbox.outbox import TableOutbox
 from zhero.sqlalchemy import Outbox
 
 engine, metadata = sa.create_engine("sqlite:///shop.db?timeout=60"), sa.MetaData()
@@ -242,6 +241,7 @@ async def refund():
     return await approval.receive()
 
 def commit():
+    from zhero._integrations.outbox.outbox import TableOutbox  # Only the current release runs this.
     TableOutbox.relay_soon = lambda *_: None  # The old node must find the rows first.
     with Session(engine) as session, session.begin():
         outbox.send(session, approval, outbox.enqueue(session, refund.options(id="first")), 7)

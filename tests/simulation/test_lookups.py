@@ -184,11 +184,32 @@ def test_job_across_a_partition_is_out_of_reach_until_the_network_heals() -> Non
     calls = [FindJob(job), AwaitResult(job), CancelJob(job), FindJob(NO_JOB, "order-1")]
     expect_doubt(script, "abd", calls, Blocker.PARTITION)
 
+    script.kill(*"abd")
+    for name in "abd":
+        script.start(name)
+    script.wait(seconds=15)
+    expect_doubt(script, "abd", calls, Blocker.PARTITION)
+
     script.heal_network()
     script.wait_until_healthy()
     assert isinstance(script.call("a", FindJob(job)), JobList)
     script.wait(seconds=2)
     expect_prompt_refusals(script, "abcd", seconds=0.1)
+    script.stop("c")
+    script.wait(seconds=8)
+    expect_prompt_refusals(script, "abd", seconds=0.1)
+
+
+def test_host_that_stays_unreachable_is_forgotten_after_a_day() -> None:
+    script = cluster()
+    for name in "ab":
+        script.cut("c", name)
+    script.kill("c")
+    script.wait(seconds=20)
+    expect_doubt(script, "ab", [*UNKNOWN_CALLS], Blocker.PARTITION)
+    script.skip(hours=24)
+    script.wait(seconds=2)
+    expect_prompt_refusals(script, "ab", seconds=0.1)
 
 
 def test_unused_journal_on_one_host_keeps_all_members_from_denying_a_job() -> None:

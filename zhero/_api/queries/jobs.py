@@ -35,7 +35,7 @@ from zhero._model.views.reasons import WaitReason
 from zhero._runtime.channel import Channel, error_for
 from zhero._runtime.executor.failures import escape_surrogates
 from zhero._runtime.history import queries as history_queries
-from zhero._system.concurrency.blocking import in_thread
+from zhero._system.concurrency.blocking import in_thread, running_loop
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import NO_MEMBER_HAS_JOB, JobNotFound, JobOutOfReach, NotReached, ParamsInvalid
 
@@ -190,7 +190,12 @@ async def request_action(channel: Channel, call: Call) -> bool:
 async def _request_change(channel: Channel, call: Call) -> ActionResult:
     if type(call) is CancelJob:
         call = replace(call, is_exact=True)
-    result = await channel.request(call, ActionResult)
+    try:
+        result = await channel.request(call, ActionResult)
+    except JobOutOfReach:
+        if type(call) is CancelJob and await _has_ended(channel, call.job):
+            return ActionResult(False)
+        raise
     if result.successor:
         result = await channel.request(CancelJob(result.successor), ActionResult)
     if result.is_held:
@@ -218,6 +223,8 @@ async def with_job_id[R](
             return await operation(job)
         except NO_MEMBER_HAS_JOB as error:
             not_found = error  # A custom id can look like a generated id.
+        if isinstance(not_found, JobOutOfReach) and await _has_ended(channel, job):
+            not_found = error_for(Refused(Refusal.UNKNOWN_JOB, job_id))
     try:
         keyed_job = await _find_by_key(channel, job_id, wait_s)
     except JobOutOfReach as error:
@@ -226,9 +233,17 @@ async def with_job_id[R](
         raise not_found
     try:
         return await operation(keyed_job)
-    except JobNotFound as error:
+    except NO_MEMBER_HAS_JOB as error:
         error.args = (str(error).replace(format_job_id(keyed_job), repr(job_id)),)
         raise
+
+
+async def _has_ended(channel: Channel, job: JobId) -> bool:
+    """Return whether the history shows that a job has ended for good, so that no absent node can continue it."""
+    query = find_in_history(channel, job)  # It needs an event loop, which a blocking call may not have.
+    view = (await query if running_loop() else channel.run_sync(query, needs_loop=True)).finished_view()
+    # A later job can have the same custom id.
+    return view is not None and view.stage in ("succeeded", "cancelled") and parse_job_id(view.id) == job
 
 
 async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> ActionResult:

@@ -9,8 +9,7 @@ No index records which member has a job, so a *lookup* asks the members in *roun
 A job is absent after two clean rounds in a row. One is not enough: a successor can reply before it receives the job,
 and the source after it has given the job away. The successor then finds the job in the second round.
 
-While a loss or an unused journal is known, or a partition is possible, two clean rounds show only that no member has
-the job.
+While a loss, an unused journal or a missing member is known, two clean rounds show only that no member has the job.
 
 `routing.py` and `gather.py` send the rounds, and `Absence.judge` decides for both.
 """
@@ -130,7 +129,7 @@ class Absence:
         if lookup.has_finished:
             return Verdict.ABSENT
         if blocker := self._readiness.why_not_deny_for_long(now_ms, is_custom_id=_is_by_key(call)):
-            lookup.doubt = blocker.value
+            lookup.doubt = lookup.doubt or blocker.value
         if type(call) is SaveCheckpoint:  # Its run must not save, whether the job is gone or out of reach.
             return Verdict.ABSENT
         if type(call) is AwaitResult and call.sent_to is not None and lookup.doubt == Blocker.PARTITION.value:
@@ -138,14 +137,12 @@ class Absence:
         return Verdict.OUT_OF_REACH if lookup.doubt else Verdict.ABSENT
 
     def with_doubt(self, answer: Answer, sender: Incarnation) -> Answer:
-        """Return this node's reply to another member's lookup, with the doubt of which that member may not know."""
-        if type(answer) is not Refused or answer == HAS_FINISHED:
+        """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
+        if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._readiness:
             return answer
         member, directory_id = self._members.get(sender), self._members.local.directory_id
         is_sibling = member is not None and member.directory_id == directory_id != 0  # It sees the same journals.
-        has_journal = Blocker.UNUSED_JOURNAL in self._readiness and not is_sibling
-        blocker = Blocker.UNUSED_JOURNAL if has_journal else self._readiness.why_not_deny_after_death
-        return answer if blocker is None else replace(answer, doubt=blocker.value)
+        return answer if is_sibling or answer == HAS_FINISHED else replace(answer, doubt=Blocker.UNUSED_JOURNAL.value)
 
     def can_skip(self, member: Member, call: Call) -> bool:
         """Return whether a member is slow to reply, and cannot have the job that `call` looks for."""

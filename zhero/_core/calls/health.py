@@ -9,7 +9,7 @@ from zhero._model.schema.members import MemberState
 from zhero._model.schema.values import JobState
 
 from ..dispatch.schedules.scheduler import Scheduler
-from ..membership.member_list import MemberList
+from ..membership.member_list import DepartedMember, MemberList
 from ..replication.log import LocalShards
 from .wait_reasons import WaitExplainer
 
@@ -81,11 +81,16 @@ def witnessed_deaths(members: MemberList, now_ms: int) -> list[Death]:
     last = {(it.node, it.boot): members.departed[it] for it in sorted(members.departed)}
     wall_ms = members.time.wall_ms(now_ms)
     return latest_deaths(
-        Death(item.info, wall_ms - (now_ms - item.since_ms), members.uses_directory_of(item))
+        Death(item.info, wall_ms - (now_ms - item.since_ms), _is_directory_in_use(members, item))
         for item in last.values()
         if item.state is MemberState.DEAD and item.was_member and not item.info.is_recovery_node
         if not members.has_process(item.info.incarnation)
     )
+
+
+def _is_directory_in_use(members: MemberList, dead: DepartedMember) -> bool:
+    node = dead.info.incarnation.node  # A node keeps its id only together with its journal.
+    return any(it.incarnation.node == node or it.directory_id == dead.directory_id != 0 for it in members)
 
 
 def latest_deaths(deaths: Iterable[Death]) -> list[Death]:

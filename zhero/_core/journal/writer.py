@@ -333,7 +333,7 @@ class JournalWriter:
         of_shards, is_recovered = (handed_off, list[ShardId](), losses, forgotten), self.previous_metadata is None
         known: tuple[object, ...]
         known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, is_final, of_shards)
-        known += (self.is_scrub_due,)
+        known += (self.is_scrub_due, self._member_list.missing.known)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -344,7 +344,7 @@ class JournalWriter:
             peers, delayed = previous.peers | peers, delayed or previous.delayed
         metadata = ClusterMetadata([*peers], delayed, pauses, outdated, is_final, self.final_reports, *of_shards)
         metadata.boots, metadata.recovery_nodes = [*peers.values()], recovery_nodes
-        metadata.is_scrub_due = self.is_scrub_due
+        metadata.is_scrub_due, metadata.missing = self.is_scrub_due, self._member_list.missing.known
         ops.append(metadata)
 
     def _write_entries(self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int) -> int:

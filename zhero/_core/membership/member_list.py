@@ -18,6 +18,7 @@ from hashlib import blake2b
 from zhero._model.rules import releases
 from zhero._model.rules.codec import NO_CODEC, Codec
 from zhero._model.schema.definitions import Definition, name_among, parse_definition
+from zhero._model.schema.health import MissingMember
 from zhero._model.schema.ids import NodeId
 from zhero._model.schema.limits import MEMBERS_MAX_COUNT
 from zhero._model.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
@@ -29,6 +30,7 @@ from zhero._system.lazy_dataclass import dataclass
 
 from ..effects.time import Time
 from .losses import LossList
+from .missing import MissingMembers
 from .overrides import Overrides
 from .pauses import Pauses
 from .renames import Renames, under_old_name
@@ -277,6 +279,7 @@ class MemberList:
         self.pauses = Pauses(self.time, codec, self.renames)
         self.overrides = Overrides(self.renames)
         self.losses = LossList()
+        self.missing = MissingMembers()
         self.shutdown = Shutdown()
         self.is_last_chance = self.has_local_tasks = False
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
@@ -650,20 +653,6 @@ class MemberList:
         """Return whether a former member may have gone on with its own copies of jobs."""
         return not all(map(self.has_stopped_for_certain, self.departed))
 
-    def may_accept_jobs_elsewhere(self) -> bool:
-        """Return whether a member that this node has lost may be accepting jobs of which no member here knows."""
-        # Each new node would renew the age of a death that it has only been told of, so only a witness counts.
-        return any(
-            not (departed.info.is_recovery_node or self.is_superseded(incarnation) or self.uses_directory_of(departed))
-            for incarnation, departed in self.departed.items()
-            if departed.state is MemberState.DEAD and departed.was_member and not departed.is_confirmed
-        )
-
-    def uses_directory_of(self, departed: DepartedMember) -> bool:
-        """Return whether a live member has the node id or the data directory of a former member."""
-        node = departed.info.incarnation.node  # A node keeps its id only together with its journal.
-        return any(it.incarnation.node == node or it.directory_id == departed.directory_id != 0 for it in self)
-
     def remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         """Move a member that has died or left from the live members to `departed`.
 
@@ -677,6 +666,11 @@ class MemberList:
         )
         departed.shards, departed.directory_id, departed.was_member = member.shards, member.directory_id, True
         self.new_departures.append(departed)
+        if is_confirmed or state is MemberState.LEFT:
+            self.missing.handle_stopped(member)
+        elif not member.info.is_recovery_node:
+            wall_ms = self.time.wall_ms(now_ms)
+            self.missing.merge([MissingMember(member.incarnation, member.directory_id, wall_ms)], wall_ms)
         self.add_tombstone(departed)
 
     def add_tombstone(self, departed: DepartedMember) -> None:

@@ -435,7 +435,8 @@ class Membership:
         pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
         table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses, local.pool_slots)
         table.overrides_hash = self._member_list.overrides.hash
-        self._effects.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
+        table.missing = self._member_list.missing.known
+        self._effects.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses) + len(table.missing)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
         member = self._member_list.get(sender)
@@ -454,6 +455,7 @@ class Membership:
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)
         wall_ms = self._member_list.time.wall_ms(now_ms)
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
+        self._member_list.missing.merge(message.missing, wall_ms)
         self.override_sync.handle_hash(sender, message.overrides_hash, now_ms)
         self._on_tasks_changed(now_ms)
 

@@ -90,17 +90,16 @@ class Readiness:
 
     def why_not_deny_for_long(self, now_ms: int, *, is_custom_id: bool) -> Blocker | None:
         """Return the reason why such a job may exist out of reach. That can last for hours, so no caller waits."""
-        losses = self._members.losses.current(self._members.time.wall_ms(now_ms))
+        members, wall_ms = self._members, self._members.time.wall_ms(now_ms)
+        losses = members.losses.current(wall_ms)
         # Only a delayed shard stores custom ids.
         if any(loss.shard_id.name == "delayed" or not is_custom_id for loss in losses):
             return Blocker.LOSS
-        return self._first_stated(Blocker.UNUSED_JOURNAL) or self.why_not_deny_after_death
-
-    @property
-    def why_not_deny_after_death(self) -> Blocker | None:
-        """The reason why a dead member may have jobs of which no replica exists here. A minority accepts none."""
-        is_possible = not self._majority.is_enabled and self._members.may_accept_jobs_elsewhere()
-        return Blocker.PARTITION if is_possible else None
+        if Blocker.UNUSED_JOURNAL in self._stated:
+            return Blocker.UNUSED_JOURNAL
+        # In majority mode, the other side of a partition accepts no jobs.
+        is_split = not self._majority.is_enabled and members.missing.has_any(members.members.values(), wall_ms)
+        return Blocker.PARTITION if is_split else None
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""

@@ -10,7 +10,7 @@ from dataclasses import field
 
 from zhero._system.lazy_dataclass import dataclass
 
-from .health import ShardLoss
+from .health import MissingMember, ShardLoss
 from .ids import JobId, NodeId
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .overrides import GetOverrides, OverrideUpdates
@@ -202,6 +202,7 @@ class TaskTable:
         losses: The recent losses of shards that the sender knows.
         pools: How `slots` is divided between named queues.
         overrides_hash: See `Heartbeat`.
+        missing: See `MissingMembers.known`.
     """
 
     specs: list[TaskSpec]
@@ -211,6 +212,7 @@ class TaskTable:
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     pools: PoolSlots = ()
     overrides_hash: int = 0
+    missing: list[MissingMember] = field(default_factory=list[MissingMember])
 
 
 Gossip = (

@@ -83,6 +83,22 @@ class Death:
     is_directory_in_use: bool
 
 
+@dataclass(frozen=True, slots=True)
+class MissingMember:
+    """A member that was declared dead although it may still be running, on the other side of a network partition.
+
+    Attributes:
+        directory_id: See `Heartbeat`.
+        at_ms: When it was declared dead, in ms since the epoch.
+        is_found: Whether its node or its data directory has been in the cluster since, and has stopped for certain.
+    """
+
+    member: Incarnation
+    directory_id: int
+    at_ms: int
+    is_found: bool = False
+
+
 # --- losses -----------------------------------------------------------------------------------------------------------
 # The record of a shard whose primary has died, and of which no live member has a replica.
 

@@ -20,7 +20,7 @@ from operator import attrgetter, itemgetter
 from zhero._system.lazy_dataclass import dataclass
 
 from .entries import Entry, Put
-from .health import ShardLoss
+from .health import MissingMember, ShardLoss
 from .ids import JobId, NodeId
 from .members import Incarnation, ShardId
 from .overrides import LimitOverride
@@ -160,6 +160,7 @@ class ClusterMetadata:
         boots: For each of `nodes`, the boot time of its last known process. zhero 0.4.0 stores none.
         recovery_nodes: The recovery nodes among `nodes`, which had no vote. zhero 0.4.0 stores none.
         is_scrub_due: Whether the node's files may still contain erased data (see `journal/scrub.py`).
+        missing: See `MissingMembers.known`.
     """
 
     nodes: list[NodeId]
@@ -175,6 +176,7 @@ class ClusterMetadata:
     boots: list[int] = field(default_factory=list[int])
     recovery_nodes: list[NodeId] = field(default_factory=list[NodeId])
     is_scrub_due: bool = False
+    missing: list[MissingMember] = field(default_factory=list[MissingMember])
 
     @property
     def peers(self) -> dict[NodeId, int]:

@@ -40,27 +40,31 @@ def test_node_is_asked_to_repeat_a_lookup(wait_s, wait_ms):
     assert calls == [FindJob(JobId(7), wait_ms=wait_ms)]
 
 
+@pytest.fixture
+def empty_history(monkeypatch):
+    async def find_nothing(*arguments):
+        return SimpleNamespace(finished_view=lambda: None)
+
+    monkeypatch.setattr(jobs, "find_in_history", find_nothing)
+
+
 def look_up_id(job_id, *answers):
     channel = replying(*answers)
     return run_without_loop(jobs.with_job_id(channel, job_id, lambda job: jobs.look_up(channel, FindJob(job))))
 
 
 @pytest.mark.parametrize(("job_id", "answers"), [("mine", [OUT_OF_REACH]), ("f" * 32, [OUT_OF_REACH, ABSENT])])
-def test_job_that_may_be_lost_is_not_reported_as_unknown(job_id, answers):
+def test_job_that_may_be_lost_is_not_reported_as_unknown(job_id, answers, empty_history):
     with pytest.raises(JobOutOfReach, match="no member has it, but a shard is lost"):
         look_up_id(job_id, *answers)
 
 
-def test_custom_id_that_looks_generated_is_found_during_a_loss():
+def test_custom_id_that_looks_generated_is_found_during_a_loss(empty_history):
     found = JobList([SimpleNamespace(job=JobId(7), task="task")], 1)
     assert look_up_id("f" * 32, OUT_OF_REACH, found, found) is found
 
 
-def test_view_of_a_job_that_is_out_of_reach_does_not_wait_for_its_result(monkeypatch):
-    async def empty_history(*arguments):
-        return SimpleNamespace(finished_view=lambda: None)
-
-    monkeypatch.setattr(jobs, "find_in_history", empty_history)
+def test_view_of_a_job_that_is_out_of_reach_does_not_wait_for_its_result(empty_history):
     with pytest.raises(JobOutOfReach):
         run_without_loop(jobs.view_of(replying(OUT_OF_REACH), JobId(7), JobView("7", "")))
 

@@ -85,7 +85,7 @@ from zhero._model.schema.gossip import (
     TaskTable,
     VoterInfo,
 )
-from zhero._model.schema.health import Death, ShardLoss
+from zhero._model.schema.health import Death, MissingMember, ShardLoss
 from zhero._model.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero._model.schema.ids import JobId, NodeId
 from zhero._model.schema.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT, Limits
@@ -472,6 +472,7 @@ MESSAGES: list[Message] = [
         0x0123456789ABCDEF,
         [PAUSE],
         [LOSS],
+        missing=[MissingMember(PEER, 7, 1_800_000_000_000)],
     ),
     PeerRequest(8, CALLS[-2]),
     PeerResponse(8, ANSWERS[0], True),

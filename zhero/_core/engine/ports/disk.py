@@ -43,6 +43,7 @@ class DiskPort:
         self._parts.eraser.handle_recovery(now_ms)
         damage = [loss_of_damaged_journal(self._parts.members.local.info, wall_ms)] if contents.is_damaged else []
         self._parts.members.losses.merge([*contents.metadata.losses, *damage], wall_ms)
+        self._parts.members.missing.merge(contents.metadata.missing, wall_ms)
         self._parts.task_tables.refresh(now_ms)
         self._start_joining(now_ms)
         return self._rounds.process_all(now_ms)

@@ -57,7 +57,7 @@ from zhero._model.schema.entries import (
     ScheduleSet,
     TransferStarted,
 )
-from zhero._model.schema.health import ShardLoss
+from zhero._model.schema.health import MissingMember, ShardLoss
 from zhero._model.schema.ids import JobId, NodeId
 from zhero._model.schema.journal import (
     AppendToSegment,
@@ -174,6 +174,7 @@ def test_cluster_metadata_is_restored(tmp_path: Path) -> None:
     metadata = ClusterMetadata([], None, final_reports=[FinalReport(OTHER, [JobId(2)], [report])])
     metadata.losses = [ShardLoss(ShardId("own", OTHER, 1), OTHER, "other", None, 5, True, is_given_up=True)]
     metadata.handed_off = [(2**62, 7)]
+    metadata.missing = [MissingMember(OTHER, 7, 5)]
     with opened(tmp_path) as recorder:
         recorder.append(Persist(1, [metadata]))
         recorder.wait(1)
