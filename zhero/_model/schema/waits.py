@@ -39,7 +39,7 @@ class Blocker(Enum):
     UNUSED_JOURNAL = "a journal that no node uses has jobs"
     ERASURE = "it is removing erased jobs from its queues"
     LOSS = "all copies of some jobs are out of reach"
-    PARTITION = "a member has become unreachable, and may be running on the other side of a network partition"
+    PARTITION = "a member that was declared dead in the last 24 hours may be running across a network partition"
 
 
 @dataclass(frozen=True, slots=True)
