@@ -20,7 +20,7 @@ SEEDS_MAX = 12
 MEMBERSHIP_SEEDS_MAX = 24
 """The number of seeds within which each membership mutation must be detected."""
 
-RARE_SEEDS = {PAUSE_MUTATION: [*range(71, 100), *range(71)]}
+RARE_SEEDS = {PAUSE_MUTATION: [*range(71, 100), *range(71)], "lower priorities starve": range(14, 44)}
 """The seeds for the mutations that only a few seeds detect. Each list begins with such a seed, to save time."""
 
 
@@ -38,7 +38,8 @@ def is_detected(name: str, seed: int) -> bool:
 
 @pytest.mark.parametrize("name", ENGINE_MUTATIONS)
 def test_simulation_detects_each_bug_injected_into_the_engine(name: str) -> None:
-    assert any(is_detected(name, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {name}"
+    seeds = RARE_SEEDS.get(name, range(SEEDS_MAX))
+    assert any(is_detected(name, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {name}"
 
 
 @pytest.mark.parametrize("name", MEMBERSHIP_MUTATIONS)

@@ -175,7 +175,8 @@ class MessageChecker:
     def _require_unreceived(self, message: _Message, problem: str, at_us: int) -> None:
         if not message.takers:
             return
-        since_us, limits = message.accepted_us or min(message.takers.values()), self._limits
+        # A message can be received long before its sender, who repeats the call, gets a confirmation.
+        since_us, limits = min(filter(None, [message.accepted_us, *message.takers.values()])), self._limits
         exemption = self._staleness.find_separation(since_us) or self._staleness.find_loss(
             since_us, limits.backups, at_us
         )
