@@ -2,7 +2,8 @@
 
 All instances share one machine, and a deploy can need more CPU time than it has. At a fixed rate, the owner's backlog
 would then grow until requests time out, so the verdict would depend on the speed of the machine. Intervals therefore
-grow with the machine's run queue. They do not depend on the replies, so a stalled cluster still gets the full rate.
+grow when a thread gets too little done, because the cores are slow or shared among many threads. They do not depend on
+the replies, so a stalled cluster still gets the full rate.
 """
 
 import itertools
@@ -10,11 +11,14 @@ import math
 import threading
 import time
 
-from .cpu_load import runnable_per_core
+from .cpu_load import benchmark_ms, runnable_per_core
 from .waiting import wait_for
 
-FULL_RATE_THREADS = 4
-"""The number of runnable threads per core up to which the load has its full rate. With twice as many, it has half."""
+FULL_RATE_BENCHMARK_MS = 5
+"""The load has its full rate while a thread's share of a core would run the benchmark in this time.
+
+At twice the time, the load has half its rate. With a limit of about 12 ms, the owner falls behind in `rolling`.
+"""
 STEP_S = 0.25
 """The part of an interval for which one sample of the run queue applies."""
 
@@ -23,7 +27,7 @@ def stretched_steps(interval_s):
     """Yield the times to wait for one interval. Each part is stretched by the machine's overload at its start."""
     count = math.ceil(interval_s / STEP_S)
     for _ in range(count):
-        yield interval_s / count * max(1, runnable_per_core() / FULL_RATE_THREADS)
+        yield interval_s / count * max(1, benchmark_ms() * runnable_per_core() / FULL_RATE_BENCHMARK_MS)
 
 
 class Load:

@@ -46,6 +46,8 @@ if hasattr(zhero, "patched"):
         job_id, _, key = argument.partition("/")
         with contextlib.suppress(zhero.JobNotFound, zhero.NotReached):  # The job's copies may be lost or out of reach.
             view = await node.job(job_id)
+            if view.stage == "failed":  # It will never wait for its payment. The checks report the failure.
+                return None
             if not (view.is_suspended and view.steps[-1].name == "payment"):
                 return follow_up(cancel_booking, argument, after_s=0.5)
             with accepting("release_seat", key):
