@@ -7,6 +7,7 @@ a new database (`JournalLocation.renew`). The node keeps its id, and does not pa
 
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -46,6 +47,8 @@ class JournalFiles:
         self._identities: dict[str, object] = {}
         self._identities = self._current_identities()
         self._log: Descriptor | None = None
+        # The event loop stamps while the journal's thread compares. A half-done stamp looks like a replaced journal.
+        self._stamp_lock = threading.Lock()
 
     def sync_log(self) -> None:
         """Sync the write-ahead log. SQLite can do that only for every commit, or as part of a checkpoint."""
@@ -56,12 +59,13 @@ class JournalFiles:
 
     def are_in_place(self) -> bool:
         """Return whether another process would find the journal."""
-        return self._identities.items() <= self._current_identities().items()
+        with self._stamp_lock:
+            return self._identities.items() <= self._current_identities().items()
 
     def stamp(self) -> None:
         """Give the lock file a new time if the journal has changed, so that an earlier copy has another time."""
         lock = os.path.join(self._folder, LOCK_FILE)
-        with contextlib.suppress(OSError):
+        with self._stamp_lock, contextlib.suppress(OSError):
             if os.stat(os.path.join(self._folder, WAL_FILE)).st_mtime_ns >= os.stat(lock).st_mtime_ns:
                 os.utime(lock)
                 status = os.stat(lock)

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import count
 from operator import xor
 from pathlib import Path
+from queue import Empty, SimpleQueue
 from typing import Any
 from zlib import crc32
 
@@ -75,9 +76,10 @@ from zhero._model.schema.records import Chunk
 from zhero._model.schema.values import SUCCEEDED, Disposition, FinalReport, Header, Outcome, RunReport, Status
 from zhero._runtime.discovery.cluster import Cluster
 from zhero._runtime.driver.driver_setup import open_journal_in
-from zhero._runtime.storage.journal.data_dir import DATABASE_FILE, DataDir
+from zhero._runtime.storage.journal.data_dir import DATABASE_FILE, LOCK_FILE, DataDir
 from zhero._runtime.storage.journal.file_store import FileStore
 from zhero._runtime.storage.journal.journal import PAGE_BYTES, Journal
+from zhero._runtime.storage.journal.location import JournalLocation
 from zhero._runtime.storage.journal.reserve import RESERVE_BYTES, DiskReserve
 from zhero._runtime.storage.journal.tables import VERSION, Op
 from zhero._runtime.storage.journal.wal import find_wal_damage
@@ -1027,6 +1029,39 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
             recorder.wait(1)
             assert recorder.has_space.wait(TIMEOUT_S)
         assert recorder.faults == [fault]
+
+
+@pytest.mark.parametrize("work", ["call", "failing write"])
+def test_thread_does_not_take_a_stamp_of_the_lock_file_for_a_replaced_journal(tmp_path, monkeypatch, work):
+    """It would refuse the call, and confirm the failed write in the expectation that a rewrite follows."""
+    is_bad, outcomes, utime = threading.Event(), SimpleQueue(), os.utime
+    failing = failing_at("INSERT", "SQLITE_CORRUPT", is_bad.is_set)
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
+
+    def utime_and_start_work(path):
+        utime(path)
+        if work == "call":
+            called = journal.between_writes(lambda: None)
+            called.add_done_callback(lambda future: outcomes.put(future.exception() or "called"))
+        else:
+            is_bad.set()
+            journal.append(JournaledPrimary().apply(put(1, 10)))
+        with contextlib.suppress(Empty):  # The thread gets the time to finish, unless it waits for the stamp.
+            outcomes.put(outcomes.get(timeout=0.3))
+
+    with contextlib.closing(JournalLocation(DataDir(tmp_path), tmp_path, "")) as location:
+        utime(tmp_path / LOCK_FILE, (1, 1))
+        with contextlib.closing(Journal(tmp_path, "shop", "process", NOW_MS)) as journal:
+            journal.start(
+                lambda ticket: ticket and outcomes.put("written"),
+                lambda fault, reason: outcomes.put(fault),
+                lambda: None,
+                location=location,
+            )
+            journal.between_writes(lambda: None).result(TIMEOUT_S)
+            monkeypatch.setattr(os, "utime", utime_and_start_work)
+            journal.files.stamp()
+            assert outcomes.get(timeout=TIMEOUT_S) == ("called" if work == "call" else DiskFault.FAILED)
 
 
 @pytest.mark.parametrize("query", ["INSERT", "PRAGMA wal_checkpoint"])
