@@ -40,6 +40,20 @@ async def parent(name: str):
 async def reader(count: int):
     return [await items.receive(), await go.receive(), *[await items.receive() for _ in range(count)]]
 
+@zhero.task
+async def looper(seen: list):
+    if len(seen) == 2:
+        try:
+            return [*seen, await go.receive()]
+        except zhero.TaskInvalid:
+            return [*seen, "was read"]
+    item = await items.receive()
+    if not seen:
+        record(await go.receive())
+        if not Path("continue").exists():
+            raise zhero.Snooze(run_in=0.2)
+    raise zhero.Continue(seen=[*seen, item])
+
 async def start(task, name, *arguments, **options):
     await task.on(hub).options(id=name, **options).enqueue(*arguments)
 
@@ -61,7 +75,8 @@ if NAME == "node" and not zhero.__version__.startswith("0.5"):  # The first call
 if NAME == "client":
     hub = zhero.Client("mail")
 else:
-    hub = zhero.Node([quick, paused, parent, reader], cluster="mail", name=NAME, data_dir=NAME)
+    tasks = [quick, paused, parent, reader, *[looper] * (NAME == "first")]
+    hub = zhero.Node(tasks, cluster="mail", name=NAME, data_dir=NAME)
 """
 
 
@@ -136,6 +151,20 @@ def test_cluster_is_upgraded_node_by_node(deployment, ending, sender):
     deployment.start(CURRENT, "second")
     first.wait_until("is_settled(2)")
     finish_waiting_jobs(first, sent=())
+
+
+@pytest.mark.release
+def test_messages_stay_read_if_their_job_continues_before_they_are_converted(deployment, tmp_path):
+    first, second = deployment.start(PREVIOUS, "first"), deployment.start(PREVIOUS, "second")
+    first.wait_until("is_settled(2)")
+    first("[await start(looper, 'loop', []), await send('loop', 1, 2), await go.send('loop', 'on', hub=hub)]")
+    first.wait_until("'on' in runs()")
+    first.stop()
+    (tmp_path / "continue").touch()
+    first = deployment.start(CURRENT, "first")
+    first.wait_until("(await hub.job('loop')).params == {'seen': [1]}")
+    second.stop()
+    assert first("hub.result('loop', timeout=30)") == [1, 2, "was read"]
 
 
 @pytest.mark.release

@@ -1,15 +1,19 @@
 """`zhero.Continue`, with which a job starts afresh, so that a loop can go on for ever."""
 
-from typing import Any, Never
+from typing import TYPE_CHECKING, Any, Never, cast
 
-from zhero._model.codec.step_record import CallKind, read_entries
-from zhero._model.schema.continuations import Continuation, FreshStart, continuation_of, with_continuation
+from zhero._model.codec.mail import Reading
+from zhero._model.codec.step_record import read_entries
+from zhero._model.schema.continuations import FreshStart, with_continuation
 from zhero._model.schema.limits import CARRIED_MAX_BYTES, CONTINUE_MAX_BYTES
 from zhero._model.schema.payloads import carried_size
 from zhero._model.schema.values import Run
 from zhero._runtime.executor.context import INLINE, RUNNING
 from zhero._runtime.executor.step_scope import SCOPE, Continuing
 from zhero._system.errors import ParamsInvalid, TaskInvalid
+
+if TYPE_CHECKING:
+    from .run import Run as StepRun
 
 
 class Continue(Continuing):
@@ -58,9 +62,9 @@ def _request(run: Run, arguments: dict[str, Any]) -> FreshStart:
             f"task {task}: the arguments of Continue have {len(params)} bytes, and the limit is {CONTINUE_MAX_BYTES}: "
             "store the data elsewhere and pass its key"
         )
-    generation, positions, read = continuation_of(run.header.carried)
-    queues = [entry.call.name for entry in read_entries(run.checkpoint) if entry.call.kind is CallKind.QUEUED]
-    continuation = Continuation(generation + 1, {**dict.fromkeys(queues, 0), **positions}, read).text
+    steps = cast("StepRun | None", SCOPE.get().run)
+    entries = [*read_entries(run.checkpoint), *(() if steps is None else steps.last_entries())]
+    continuation = Reading(entries, run.header.carried).next_continuation().text
     if carried_size(with_continuation(run.header.carried, continuation)) > CARRIED_MAX_BYTES:
         raise ParamsInvalid(
             f"task {task}: the job's headers and the names of its queued messages need more than {CARRIED_MAX_BYTES} "

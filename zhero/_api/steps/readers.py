@@ -3,7 +3,6 @@
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
-from hashlib import blake2b
 from itertools import islice
 
 from zhero._model.codec.adapter import AnnotationMismatch
@@ -229,9 +228,7 @@ class PlainReader:
 
     def _require_unread(self, message: Letter | None = None) -> None:
         run, header = self._run, self._run.state.running.run.header
-        # zhero 0.5.0 has listed the messages of earlier generations in the job's header.
-        old_mark = blake2b(f"{self._name}\0{self._key}".encode(), digest_size=6).hexdigest()
-        if (message and message.kind is LetterKind.SPENT) or old_mark in continuation_of(header.carried).read:
+        if (message and message.kind is LetterKind.SPENT) or run.mail.reading.was_read_earlier(self._name, self._key):
             raise TaskInvalid(
                 f"task {header.task} has read the message {self._name} before it raised Continue, and cannot get it "
                 "again: create the message with `queued=True`, or pass the value as an argument of Continue"

@@ -441,6 +441,13 @@ class Run:
             await self.waits.leave_if_stopping()
         self.state.require_open()
 
+    def last_entries(self) -> list[RecordEntry]:
+        """Return the entries that the record lacks if the function ends now. They can give messages back."""
+        return [*self.state.deferred.copy(), *self._abandoned_receives()]
+
+    def _abandoned_receives(self) -> list[RecordEntry]:
+        return [call.entry(EntryOutcome.CANCELLED) for call in self._receiving.copy().values()]
+
     @property
     def is_suspended(self) -> bool:
         """Implements `AttachedRun`."""
@@ -458,8 +465,8 @@ class Run:
         if not (isinstance(error, Snooze) or self.state.is_suspended):
             after_error += self.state.unsaved_failures()
         if is_over := error is None or isinstance(error, Continuing):
-            for call in self._receiving.copy().values():
-                self.state.defer(call.entry(EntryOutcome.CANCELLED))
+            for entry in self._abandoned_receives():
+                self.state.defer(entry)
         outcome = await self.state.finish(after_error, is_over=is_over)
         if self.state.is_suspended and (layout := unsaved_layout(self.state.running)) is not None:
             await self.state.save_if_space(layout)

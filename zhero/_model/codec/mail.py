@@ -7,8 +7,10 @@ queued message by its position, also in step records and in the header of a job 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from hashlib import blake2b
+from itertools import count
 
-from ..schema.continuations import continuation_of
+from ..schema.continuations import Continuation, continuation_of
 from ..schema.ids import NO_JOB, JobId, format_job_id, keyed_id
 from ..schema.limits import DURATION_MAX_MS
 from ..schema.mail import Letter, LetterKind, MailUse, link, message_id
@@ -23,6 +25,8 @@ from .values import decode, encode
 
 _PARKED_POSITION = 1 << 50
 """The lowest position of a queued message that this release has stored in the old form. No job reaches it."""
+_READ_MARKS_MAX_COUNT = 32
+"""How many of the plain messages that it has read in the old form a job's header lists."""
 
 
 class Reading:
@@ -35,7 +39,7 @@ class Reading:
         self._refused: set[JobId | tuple[str, int]] = set()
         self.rejections = Counter[JobId]()
         self._used: set[JobId | tuple[str, int]] = set()
-        self._first_positions = continuation_of(carried).positions
+        self._continuation = continuation_of(carried)
         latest: dict[CallId, RecordEntry] = {}
         for entry in entries:
             call, outcome = entry.call, entry.outcome
@@ -50,22 +54,45 @@ class Reading:
         returned = [entry for entry in latest.values() if entry.outcome is EntryOutcome.RETURNED]
         self._used.update(map(_name_in, returned))
         self._plain = {(it.call.name, it.call.digest) for it in returned if it.call.kind is CallKind.MESSAGE}
+        self._calls = latest
 
     def has_used(self, letter: Letter) -> bool:
         if letter.id in self._used:
             return True
         position = letter.number - 1 if letter.kind is LetterKind.QUEUED else -1
         return position >= 0 and (
-            position < self._first_positions.get(letter.name, 0) or (letter.name, position) in self._used
+            position < self._continuation.positions.get(letter.name, 0) or (letter.name, position) in self._used
         )
 
     def has_read(self, name: str, key: str) -> bool:
         """Return whether a call has returned the plain message with this name and key."""
         return (name, key.encode()) in self._plain
 
+    def was_read_earlier(self, name: str, key: str) -> bool:
+        """Return whether an earlier generation has read the plain message with this name and key in the old form."""
+        return _read_mark(name, key.encode()) in self._continuation.read
+
+    def next_continuation(self) -> Continuation:
+        """Return the state with which the job starts afresh.
+
+        The primary then removes the letters that were read. It cannot remove a message that is still in the old form,
+        so the header must show that such a message was read.
+        """
+        generation, firsts, marks = self._continuation
+        positions = {call.name: 0 for call in self._calls if call.kind is CallKind.QUEUED} | dict(firsts)
+        for name, first in positions.items():
+            positions[name] = next(position for position in count(first) if (name, position) not in self._used)
+        old = [it.call for it in self._calls.values() if it.outcome is EntryOutcome.RETURNED and not it.letter]
+        marks += tuple([_read_mark(call.name, call.digest) for call in old if call.kind is CallKind.MESSAGE])
+        return Continuation(generation + 1, positions, tuple(dict.fromkeys(marks))[-_READ_MARKS_MAX_COUNT:])
+
     def has_refused(self, letter: Letter) -> bool:
         """Return whether a queued message has failed the job, because it has not fit the receiver's type."""
         return letter.id in self._refused or (letter.name, letter.number - 1) in self._refused
+
+
+def _read_mark(name: str, key: bytes) -> str:
+    return blake2b(name.encode() + b"\0" + key, digest_size=6).hexdigest()  # A key can be sensitive.
 
 
 def _name_in(entry: RecordEntry) -> JobId | tuple[str, int]:
