@@ -193,8 +193,13 @@ class Rounds:
 
     def tick(self, now_ms: int) -> list[Effect]:
         """Handle all timers that are due."""
-        parts = self._parts
         self.detect_pause(now_ms)
+        # A timer must not act on half of an input. A run may have ended, for example, while its schedule is still due.
+        deferred = self.process_pending(now_ms) if self.has_more else []
+        return deferred + self._run_timers(now_ms)
+
+    def _run_timers(self, now_ms: int) -> list[Effect]:
+        parts = self._parts
         parts.membership.tick(now_ms)
         parts.replicas.expire(parts.members, now_ms)
         parts.results.check_assignments(now_ms)

@@ -109,6 +109,16 @@ def test_cron_runs_are_skipped_while_the_previous_run_is_still_in_progress() -> 
     assert [run.number for run in node.starts] == [FIRST + 4 * MINUTE_MS]
 
 
+def test_overdue_cron_run_is_skipped_if_a_tick_follows_the_end_of_a_late_run() -> None:
+    node = node_with(REPORT)
+    run = next_run(node)
+    node.started(run.job)
+    node.tick(MINUTE_MS + 1_000)
+    node.engine.executor.handle_finished([node.make_report(run.job)], node.now_ms, more=True)
+    node.tick(5)
+    assert next_run(node).number == FIRST + 2 * MINUTE_MS
+
+
 def test_retried_cron_job_keeps_its_run_number() -> None:
     node = node_with(REPORT)
     advance_to(node, FIRST)

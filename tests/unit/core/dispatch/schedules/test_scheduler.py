@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.conversations import ME, START_MS, Node
 from zhero._core.dispatch.schedules.scheduler import DUE_MAX_COUNT
+from zhero._core.membership.renames import under_all_names
 from zhero._model.schema.effects import Reply
 from zhero._model.schema.events import TaskScheduled, TaskUnscheduled
 from zhero._model.schema.ids import child_job_id, occurrence_id
@@ -384,3 +385,16 @@ def test_enqueue_restarts_a_stopped_schedule() -> None:
     (info,) = node.jobs()
     assert answer == Accepted([info.job])
     assert info.run_at_ms == START_MS + 51
+
+
+def test_renamed_task_waits_its_period_if_a_tick_follows_the_end_of_a_late_run() -> None:
+    node = Node(TICK, capacity=1)
+    while not node.starts:
+        node.tick_until_due()
+    (run,) = node.starts
+    node.started(run.job)
+    node.define(*under_all_names(replace(TICK, name="tock"), ["tick"]))
+    node.tick(1_500)
+    node.engine.executor.handle_finished([node.make_report(run.job)], node.now_ms, more=True)
+    node.tick()
+    assert gaps_between_runs(node, 2, 10) == [1_001, 1_001]
