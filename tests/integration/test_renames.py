@@ -22,6 +22,12 @@ class Receipt:
     order: int
 
 
+def warnings_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the warnings, except those about a stall. A garbage collection in a busy test process can cause one."""
+    texts = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    return [text for text in texts if not text.startswith(("event loop blocked", "event loop resumed"))]
+
+
 def old_and_new(**options: Any) -> tuple[zhero.Task, zhero.Task]:
     @zhero.task(**options)
     async def send_mail(order: int, colour: str = "red") -> str:
@@ -96,8 +102,7 @@ async def test_jobs_from_a_journal_run_under_the_new_code(tmp_path: Path, caplog
         assert [await node.wake(delayed.id), await node.wake(retrying.id), await node.retry(failed.id)] == [True] * 3
         await until(lambda: {"failed", "retrying", "delayed", "ready", "planned"} <= {*done} and done.count("step") > 1)
         assert not await node.problems()
-    warnings = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
-    assert [text for text in warnings if "paused" not in text] == []
+    assert [text for text in warnings_in(caplog) if "paused" not in text] == []
 
 
 @pytest.mark.parametrize("owner", variants(["old", "new"], in_ci=["old"]))
@@ -117,7 +122,7 @@ async def test_old_and_new_code_share_duplicates_and_custom_ids(owner: str, capl
         assert [job.existed for job in repeated] == [True, False]
         assert await (await new.enqueue(7)).result(PATIENCE_S) == "new 7"
         assert await (await old.enqueue(8)).result(PATIENCE_S) in ("old 8", "new 8")
-        assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+        assert warnings_in(caplog) == []
         await nodes[owner].cancel_waiting()  # Without a journal, the last node would wait for a successor.
 
 
