@@ -442,7 +442,7 @@ class Run:
         self.state.require_open()
 
     def last_entries(self) -> list[RecordEntry]:
-        """Return the entries that the record lacks if the function ends now. They can give messages back."""
+        """Return the unsaved entries as if the function ended now. A cancelled `receive` leaves its message unread."""
         return [*self.state.deferred.copy(), *self._abandoned_receives()]
 
     def _abandoned_receives(self) -> list[RecordEntry]:

@@ -26,7 +26,7 @@ from .values import decode, encode
 _PARKED_POSITION = 1 << 50
 """The lowest position of a queued message that this release has stored in the old form. No job reaches it."""
 _READ_MARKS_MAX_COUNT = 32
-"""How many of the plain messages that it has read in the old form a job's header lists."""
+"""The maximum number of marks in a job's header. Each shows that the job has read a plain message of zhero 0.5.0."""
 
 
 class Reading:

@@ -1,4 +1,4 @@
-"""What a job that starts afresh remembers of the messages that it has read."""
+"""Tests that a message of zhero 0.5.0 stays read after its job has raised `Continue`."""
 
 import pytest
 

@@ -1033,7 +1033,7 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
 
 @pytest.mark.parametrize("work", ["call", "failing write"])
 def test_thread_does_not_take_a_stamp_of_the_lock_file_for_a_replaced_journal(tmp_path, monkeypatch, work):
-    """It would refuse the call, and confirm the failed write in the expectation that a rewrite follows."""
+    """For a replaced journal, the thread refuses calls, and confirms a failed write because a rewrite follows."""
     is_bad, outcomes, utime = threading.Event(), SimpleQueue(), os.utime
     failing = failing_at("INSERT", "SQLITE_CORRUPT", is_bad.is_set)
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
