@@ -15,7 +15,7 @@ from zhero._model.schema.values import Status
 from ..processes.node import SimNode
 from ..trace import TraceStep
 from .copies import logs_in_memory
-from .fault_history import FaultHistory
+from .fault_history import FaultHistory, has_ended_abruptly
 from .job_history import JobHistories, JobHistory, runs_again
 
 _CLOCK_SLACK = 0.95
@@ -27,6 +27,7 @@ class _Creation:
     """A `Put` entry for a job.
 
     Attributes:
+        log_id: The log to which the entry was appended.
         is_keyed: Whether the shard remembers the job's id like a custom id.
         reason: Why the id could be used again. It is empty for the first job, and if nothing explains the entry.
         is_concurrent: Whether the previous job with the id was still unfinished.
@@ -34,6 +35,7 @@ class _Creation:
 
     node: SimNode
     at_us: int
+    log_id: int
     is_keyed: bool
     reason: str = ""
     is_concurrent: bool = False
@@ -69,7 +71,7 @@ class RepeatedCalls:
     def _record_creation(self, history: JobHistory, entry: Put, node: SimNode, at_us: int) -> None:
         creations = self._creations.setdefault(history.job, [])
         if not creations:
-            creations.append(_Creation(node, at_us, entry.keyed))
+            creations.append(_Creation(node, at_us, entry.log_id, entry.keyed))
             return
         is_concurrent = self._ends.get(history.job, (0, 0))[0] < creations[-1].at_us
         # The entry of a resent call is keyed too, which cannot extend the lifetime of the earlier job's id.
@@ -82,7 +84,7 @@ class RepeatedCalls:
             reason = "its caller resent it to another node"
         else:
             reason = self._find_fault(history, creations[-1], node)
-        creations.append(_Creation(node, at_us, entry.keyed, reason, is_concurrent))
+        creations.append(_Creation(node, at_us, entry.log_id, entry.keyed, reason, is_concurrent))
 
     def _find_fault(self, history: JobHistory, earlier: _Creation, node: SimNode) -> str:
         """Name a fault that has kept `node` from knowing the job that `earlier` has created, or return ""."""
@@ -93,6 +95,7 @@ class RepeatedCalls:
             fault_history.find_fault([node, *history.primaries], since_us)
             or fault_history.find_partitioned_owners(since_us)
             or ("the last process with its id had exited" if self._has_lost_id(history, node) else "")
+            or ("every copy of its shard was destroyed" if self._has_lost_log(history, earlier) else "")
         )
         return fault and f"it was enqueued again after {fault}"
 
@@ -102,6 +105,18 @@ class RepeatedCalls:
             self._fault_history.had_no_successor(process) and not history.logs.isdisjoint(logs_in_memory(process))
             for process in self._fault_history.processes
             if process.has_exited and (process.disk is None or process.disk is not node.disk)
+        )
+
+    def _has_lost_log(self, history: JobHistory, earlier: _Creation) -> bool:
+        """Return whether faults that the backups could not make up for have left no copy of the earlier job's log."""
+        fault_history = self._fault_history
+        if any(earlier.log_id in logs_in_memory(it) for it in fault_history.processes if not it.has_exited):
+            return False
+        exits = fault_history.overlapping_exits(self._histories.backups(history), earlier.at_us)
+        return any(
+            has_ended_abruptly(process) and earlier.log_id in logs_in_memory(process)
+            for process in [death.node for death in exits]
+            if process.disk is None
         )
 
     def is_id_forgotten(self, job: JobId, at_us: int, *, is_custom: bool) -> bool:
