@@ -127,10 +127,23 @@ class ErasureChecker:
                     self._check_assigned(node, job, step.at_us)
 
     def _record_call(self, call: EraseJobs) -> None:
-        starts_us, ends_us = zip(*[self._readings[clock] for clock in call.clocks], strict=True)
+        times_us = [at_us for clock in call.clocks for at_us in self._true_times_us(*clock)] or [0]
         for key in call.keys:
-            erasure = self._erasures.setdefault(key, {}).setdefault(call.at_ms, _Erasure(min(starts_us), 0))
-            erasure.until_us = max(erasure.until_us, *ends_us)
+            erasure = self._erasures.setdefault(key, {}).setdefault(call.at_ms, _Erasure(min(times_us), 0))
+            erasure.at_us, erasure.until_us = min(erasure.at_us, *times_us), max(erasure.until_us, *times_us)
+
+    def _true_times_us(self, member: NodeId, wall_ms: int) -> tuple[int, ...]:
+        """Return the bounds of the true time at which a member's clock shows `wall_ms`, or () for an unknown member."""
+        if (member, wall_ms) in self._readings:
+            return self._readings[member, wall_ms]
+        # A corrupted frame names a moment that no member has read. The member cannot know that, and uses it.
+        known_ms = [read_ms for node, read_ms in self._readings if node == member]
+        if not known_ms:
+            return ()
+        read_ms = min(known_ms, key=lambda read_ms: abs(read_ms - wall_ms))
+        (start_us, end_us), shift_us = self._readings[member, read_ms], 1000 * (wall_ms - read_ms)
+        drift_us = abs(shift_us) * self._drift_ppm // 1_000_000
+        return start_us + shift_us - drift_us, end_us + shift_us + drift_us
 
     def _record_origins(self, entry: Put, at_us: int) -> None:
         for (job, _), header in zip(entry.jobs, entry.headers(), strict=True):
