@@ -41,6 +41,7 @@ from zhero._model.schema.requests import (
     DiscardFailedJob,
     Enqueue,
     JobResult,
+    NewStep,
     Refusal,
     Refused,
     RescheduleJob,
@@ -483,7 +484,7 @@ class JobHistories:
                 history.is_cleanup, history.needs_failure = new_step.step.is_cleanup, new_step.step.needs_failure
                 needs = () if history.is_cleanup else new_step.step.needs
                 history.needs = tuple([step_id(history.flow, number) for number in needs])
-            history.enqueues.append(ObservedEnqueue(call, new_step.params, node, at_us))
+            history.enqueues.append(ObservedEnqueue(_call_of_step(call, new_step), new_step.params, node, at_us))
             history.pending_count += 1
 
     def _on_answer(self, node: SimNode, call: Call, since_us: int, answer: Answer, at_us: int) -> None:
@@ -633,6 +634,18 @@ def _stored_jobs(step: JournalOp) -> Iterator[JobId]:
 def _step_ids(call: Enqueue) -> list[JobId]:
     """Return the job ids of a workflow's steps, or an empty list if the call is not for a workflow."""
     return [step_id(call.jobs[0][0], new_step.step.number) for new_step in call.steps]
+
+
+def _call_of_step(call: Enqueue, new_step: NewStep) -> Enqueue:
+    """Return a workflow's call with the options of one step. A step inherits only the headers of its workflow."""
+    return replace(
+        call,
+        priority=new_step.priority,
+        delay_ms=new_step.step.delay_ms,
+        queue=new_step.queue,
+        expires_ms=new_step.expires_ms,
+        carried=tuple(dict([*call.carried, *new_step.carried]).items()),
+    )
 
 
 def runs_again(report: RunReport | None) -> bool:
