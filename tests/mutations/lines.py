@@ -498,6 +498,13 @@ LINES: dict[str, LineMutation] = {
         "self._handlers.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)",
         "pass",
     ),
+    "a caller that waits for the next run of a periodic task is refused": LineMutation(
+        "P7",
+        "_core.dispatch.waiters",
+        "        gone = [job for job in self.upcoming if",
+        "        [self.handle_moved(job) for job in self.upcoming]\n        gone = [job for job in self.upcoming if",
+        "alone",
+    ),
     # --- P9: older state never overrides newer state ---
     "the gate admits a superseded primary": LineMutation(
         "P9", "_core.failover.fencing", "if shard_id not in moves.destinations or", "if True or", "late"

@@ -14,7 +14,9 @@ from tests.sim.trace import InvariantViolation
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
 from tests.support.scripts import Script
 from zhero._core.calls.transfers import Transfers
+from zhero._core.replication.log import ShardLog
 from zhero._model.schema.constraints import LimitSpec
+from zhero._model.schema.ids import JobId
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.values import TaskSpec
 
@@ -45,8 +47,8 @@ def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_pri
     assert sorted(jobs) == [1, 2, 3, 11, 12, 13]
 
 
-def transfer_while_the_backup_is_blocked() -> Script:
-    """Let the owner import a job of "b" while "c", one of its two backups, is blocked."""
+def begin_transfer() -> tuple[Script, JobId]:
+    """Let the owner "a" import a job of "b". It needs both "b" and "c" as backups to commit that."""
     quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))
     script = Script(*"abc", tasks=[quick], workers=0, limits=Limits(backups=2))
     script.form_cluster(*"abc")
@@ -54,6 +56,11 @@ def transfer_while_the_backup_is_blocked() -> Script:
     script.wait(seconds=1)
     script.deploy("b", [replace(quick.spec, limits=(LimitSpec("quick()", 1),))])
     script.wait_until(lambda: job in script.delayed_queue("a").shard)
+    return script, job
+
+
+def transfer_while_the_backup_is_blocked() -> Script:
+    script, job = begin_transfer()
     script.block_loop("c", seconds=6)
     script.wait(seconds=5)
     owns_job = job in script.node("b").engine.status.shards.own.shard
@@ -70,6 +77,16 @@ def test_committed_transfer_that_is_never_confirmed_is_detected(monkeypatch: pyt
     script = transfer_while_the_backup_is_blocked()
     with pytest.raises(InvariantViolation, match="P2: a job has two primaries"):
         script.wait(seconds=10)
+
+
+def test_transfer_that_is_never_committed_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    script, _ = begin_transfer()
+    owner_log, commit_index = script.delayed_queue("a"), ShardLog.commit_index
+    monkeypatch.setattr(
+        ShardLog, "commit_index", lambda log, count: 0 if log is owner_log else commit_index(log, count)
+    )
+    with pytest.raises(InvariantViolation, match="P2: a job has two primaries"):
+        script.wait(seconds=5)
 
 
 def test_job_with_two_primaries_is_detected() -> None:

@@ -57,8 +57,12 @@ class CheckpointChecker:
         history = self._histories.jobs[call.job]
         latest = max((item.run.attempt for item in history.runs if item.at_us < since_us), default=0)
         # If the attempts have ever gone back or been repeated, a shard may still have the earlier run. That includes
-        # the run that has sent this call, whose start can be recorded after the call.
-        attempts = [item.run.attempt for item in history.runs]
+        # the caller's run, which can send its first append in the microsecond in which it starts.
+        attempts = [
+            item.run.attempt
+            for item in history.runs
+            if item.at_us < since_us or (item.at_us, item.run.attempt) == (since_us, call.attempt)
+        ]
         is_outdated = 0 < call.attempt < latest and attempts == sorted(set(attempts))
         if is_outdated and not self._find_exemption(history, since_us, at_us):
             raise InvariantViolation(

@@ -267,8 +267,11 @@ class ScheduleModel:
             if self._job_model.state.is_awaited(job):
                 raise InvariantViolation("P7: a caller is still waiting for a periodic job that was cancelled", job)
         for job, answer in self._job_model.reply_model.occurrence_answers:
-            # The next run of a task that a deploy has removed is not cancelled, because the task may return.
-            is_gone = step.method == "define" and all(job != planned for _, planned in self.next_occurrences())
+            # The next run of a task that is removed or no longer periodic is not cancelled, because it may return.
+            is_gone = step.method == "define" and any(
+                self._spec(schedule.task) is None and job == occurrence_id(schedule.task, schedule.number + 1)
+                for schedule in self._schedules.values()
+            )
             if is_gone and isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB:
                 continue
             if job not in self._cancelled or answer != JobResult(job, Outcome(Status.CANCELLED)):
