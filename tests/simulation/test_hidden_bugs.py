@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.sim.checkers.copies import witnessed_jobs
 from tests.sim.checkers.membership import find_disagreement
 from tests.sim.coverage import exemptions_in
 from tests.sim.tasks import SimTask
@@ -22,6 +23,7 @@ from tests.support.patching import Patch, wrap
 from tests.support.scripts import Script
 from tests.support.seeds import variants
 from zhero._core.calls.admission import Admission
+from zhero._core.dispatch.waiters import Waiters
 from zhero._core.dispatch.workflows.runner import WorkflowRunner
 from zhero._core.effects.buffer import EffectBuffer
 from zhero._core.engine.engine import Engine
@@ -31,17 +33,21 @@ from zhero._core.failover import hold_rules, workers
 from zhero._core.failover.hold import Hold
 from zhero._core.failover.reconcile import _ChunkMerge
 from zhero._core.failover.shard_merge import ShardMerge
+from zhero._core.replication.backup import Replica
 from zhero._core.replication.log import ShardLog
 from zhero._core.replication.readiness import Readiness
 from zhero._core.shard import lineage
 from zhero._core.shard.limiter import Limiter
 from zhero._core.shard.queue import JobQueue
 from zhero._model.codec.values import encode
+from zhero._model.rules.erasures import Erasures, key_of_tags
 from zhero._model.schema.constraints import LimitSpec, UniqueRule
+from zhero._model.schema.copies import CopyInfo
 from zhero._model.schema.effects import Effect, Reply, Start
 from zhero._model.schema.entries import Entry, HoldEnded, Put, Replaced
+from zhero._model.schema.erasures import EraseJobs, ErasureState
 from zhero._model.schema.events import ProcessPaused
-from zhero._model.schema.ids import JobId, child_key, is_child_key, keyed_id
+from zhero._model.schema.ids import JobId, NodeId, child_key, is_child_key, keyed_id
 from zhero._model.schema.limits import Limits
 from zhero._model.schema.mail import Letter, LetterKind
 from zhero._model.schema.members import MemberState
@@ -49,19 +55,23 @@ from zhero._model.schema.payloads import NO_PARAMS
 from zhero._model.schema.records import Chunk
 from zhero._model.schema.requests import (
     ActionResult,
+    Answer,
     AwaitResult,
     Call,
     ChildAction,
     DiscardFailedJob,
     Enqueue,
     FindJob,
+    JobList,
     Leave,
+    ListJobs,
     Refusal,
     Refused,
     SendMail,
     TendChildren,
 )
 from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
+from zhero._model.schema.tags import tag_headers
 from zhero._model.schema.values import JobState, Run, TaskSpec
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
@@ -70,6 +80,7 @@ SERIAL = SimTask(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=Tr
 LIMITED = SimTask(TaskSpec("limited", limits=(LimitSpec("limited()", running=1),)), run_ms=(3_000, 3_000))
 INDEX = SimTask(TaskSpec("index", unique=UniqueRule(("text",), "replace")), run_ms=(10, 10))
 ENDLESS = SimTask(TaskSpec("endless"), run_ms=(600_000, 600_000), stoppable=False)
+HOURLY = SimTask(TaskSpec("hourly", frequency_ms=3_600_000), run_ms=(10, 10))
 SHORT_ID_TTL = Limits(id_ttl_ms=1_000)
 
 
@@ -410,11 +421,121 @@ def old_message(job: JobId) -> Call:
     return Enqueue(MESSAGE_TASK, [(JobId(job + 99), NO_PARAMS)])
 
 
+def reuse_a_custom_id_after_two_missed_deadlines(*, spares_backup: bool) -> Script:
+    """Stop the owner and one more node at once, without journals, and enqueue a finished job's custom id again."""
+    script = Script("b", "c", "a", tasks=[QUICK], limits=Limits(majority=True), journals=False, workers=0)
+    script.form_cluster("b", "c", "a")
+    has_backup = {name: script.node(name).incarnation in script.delayed_queue("b").backups for name in "ac"}
+    second, survivor = sorted("ac", key=lambda name: has_backup[name] is spares_backup)
+    script.set_workers(survivor, 1)
+    script.call("a", call := Enqueue("quick", [(keyed_id("quick", "order-1"), NO_PARAMS)], keyed=True))
+    script.wait(seconds=1)
+    for name in ("b", second):
+        script.stop(name, within_s=0)
+        script.require(not script.owners(), "the backup still waits for the lease of the owner")
+        script.start(name)
+        script.wait(seconds=0.5)
+    script.wait_until_healthy()
+    script.call("a", call)
+    script.wait(seconds=1)
+    return script
+
+
+def erase_with_a_corrupted_clock(*, error_ms: int = 0, flips_node_id: bool = False) -> list[bool]:
+    """Read the clock between two jobs, and then erase their tag. Return for each job whether it has run."""
+    script, tags = Script("a", tasks=[QUICK]), (("user", "7"),)
+    script.form_cluster("a")
+    jobs = [script.new_job("a"), script.new_job("a")]
+    first, second = [Enqueue("quick", [(job, NO_PARAMS)], delay_ms=9_000, carried=tag_headers(tags)) for job in jobs]
+    script.call("a", first)
+    script.wait(seconds=4)
+    state = script.call("a", EraseJobs())
+    assert isinstance(state, ErasureState)
+    ((node, wall_ms),) = state.clocks
+    clock = NodeId(bytes(16)) if flips_node_id else node, wall_ms + error_ms
+    script.wait(seconds=4)
+    script.call("a", second)
+    script.call("a", EraseJobs([key_of_tags(tags)], state.wall_ms + 1, clocks=[clock]))
+    script.wait(seconds=10)
+    script.finish()
+    return [script.has_succeeded(job) for job in jobs]
+
+
+def run_steps_with_options_of_their_own() -> None:
+    script = Script("a", tasks=[QUICK, SimTask(FLOW)])
+    script.start("a")
+    steps = [step(1, task="quick"), replace(step(2, 1, task="quick"), priority=5, carried=(("trace", "2"),))]
+    flow = script.new_job("a")
+    script.call("a", Enqueue(FLOW.name, [(flow, NO_PARAMS)], priority=-32, carried=(("trace", "1"),), steps=steps))
+    script.wait_until(lambda: len(script.runs) == 2)
+
+
+def deploy_while_the_next_run_is_awaited(*specs: TaskSpec) -> Answer | None:
+    """Wait for the next run of `HOURLY`, and deploy `specs`. Return the reply, if there is one."""
+    script = Script("a", tasks=[HOURLY, QUICK], journals=False)
+    script.start("a")
+    script.wait(seconds=1)
+    listed = script.call("a", ListJobs("hourly"))
+    assert isinstance(listed, JobList)
+    reply = script.send("a", AwaitResult(listed.jobs[0].job))
+    script.deploy("a", specs)
+    script.wait(seconds=0.001)
+    return reply()
+
+
+def restart_a_killed_witness(*, has_primary_returned: bool) -> Script:
+    """Kill "b" while it has a job only as a witness, let "a" finish that job and stop, and then restart "b"."""
+    script = Script("a", "b", tasks=[QUICK], workers=0)
+    for name in "ab":
+        script.disk(name).level = "auto"
+    script.form_cluster("a", "b")
+    script.cancel("a", script.enqueue("a", QUICK))  # A witness needs a replica with an entry.
+    script.wait(seconds=1)
+    script.block_loop("a", seconds=1)  # The log entry must not reach the witness.
+    job = script.new_job("a")
+    script.send("a", Enqueue("quick", [(job, NO_PARAMS)]))
+    script.wait_until(lambda: job in witnessed_jobs(script.node("b")))
+    script.kill("b")
+    script.wait(seconds=20)  # A recent death would be an exemption by itself.
+    script.set_workers("a", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    script.stop("a")
+    script.skip(hours=1)  # The id of the job expires.
+    if has_primary_returned:
+        script.start("a")
+        script.wait(seconds=10)
+    script.set_workers("b", 1)
+    script.start("b")
+    script.wait(seconds=15)
+    return script
+
+
 # --- bugs -------------------------------------------------------------------------------------------------------------
 
 
 def newest_first(original: Any, queue: JobQueue, job: JobId) -> tuple[int, ...]:
     return tuple(-part for part in original(queue, job))
+
+
+def drop_step_priorities(put: Any, admission: Admission, log: ShardLog, call: Enqueue, *arguments: Any) -> Any:
+    return put(admission, log, replace(call, steps=[replace(it, priority=None) for it in call.steps]), *arguments)
+
+
+def refuse_upcoming(original: Any, waiters: Waiters, is_upcoming: Any) -> Any:
+    for job in waiters.upcoming:
+        waiters.handle_moved(job)
+    return original(waiters, is_upcoming)
+
+
+def merge_witnessed_jobs_as_new(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each witnessed job an unknown origin, and merge its replica although the primary includes it."""
+
+    def absorb(original: Any, replica: Replica, records: list[Put]) -> None:
+        original(replica, [replace(record, log_id=record.log_id + 1) for record in records])
+
+    wrap(Replica, "absorb", absorb)(monkeypatch)
+    wrap(CopyInfo, "includes", lambda original, copy, queried: False)(monkeypatch)
 
 
 def repeat_old_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -573,6 +694,35 @@ BUGS = {
     "a job runs again when its id has expired": HiddenBug(
         repeat_old_runs, let_the_id_of_an_at_most_once_job_expire, "P2: a job started again after it finished"
     ),
+    "a custom id is forgotten although a backup has outlived two missed deadlines": HiddenBug(
+        wrap(Admission, "known_ids", lambda original, admission, jobs: []),
+        partial(reuse_a_custom_id_after_two_missed_deadlines, spares_backup=True),
+        "P2: a job started again after it finished",
+    ),
+    "a witnessed job runs again although its primary has returned": HiddenBug(
+        merge_witnessed_jobs_as_new,
+        partial(restart_a_killed_witness, has_primary_returned=True),
+        "P2: a job started again after it finished",
+    ),
+    "an erasure with a corrupted clock takes later jobs too": HiddenBug(
+        wrap(
+            Erasures,
+            "version_of",
+            lambda original, erasures, job, carried, at_ms: original(erasures, job, carried[:1], 0),
+        ),
+        partial(erase_with_a_corrupted_clock, error_ms=128),
+        "P1: a job was erased, but no erasure has named it",
+    ),
+    "a step loses its priority": HiddenBug(
+        wrap(Admission, "_put_new", drop_step_priorities),
+        run_steps_with_options_of_their_own,
+        "P3: a job's priority 5 was changed to 0",
+    ),
+    "a deploy that keeps a periodic task reports its next run as unknown": HiddenBug(
+        wrap(Waiters, "take_stranded", refuse_upcoming),
+        partial(deploy_while_the_next_run_is_awaited, HOURLY.spec),
+        "P7: a call that waits for a future periodic job got the wrong reply",
+    ),
     "a replacement keeps the old arguments": HiddenBug(
         wrap(ShardLog, "append", keep_old_arguments),
         replace_arguments_while_a_bystander_is_paused,
@@ -646,6 +796,35 @@ def test_job_that_is_enqueued_again_after_its_id_has_expired_is_a_counted_exempt
     assert len(script.runs_of(job)) == 2
     used = "P2: a job started again after it finished (it was enqueued again after its id had expired)"
     assert (used, 1) in exemptions_in(script.simulation.coverage)
+
+
+def test_custom_id_may_be_used_again_after_every_copy_of_its_shard_was_destroyed() -> None:
+    script = reuse_a_custom_id_after_two_missed_deadlines(spares_backup=False)
+    assert any("every copy of its shard" in name for name, _ in exemptions_in(script.simulation.coverage))
+    assert len(script.runs) == 2
+
+
+def test_witnessed_job_may_run_again_while_the_journal_of_its_primary_is_absent() -> None:
+    script = restart_a_killed_witness(has_primary_returned=False)
+    assert any("newer state in its journal" in name for name, _ in exemptions_in(script.simulation.coverage))
+
+
+@pytest.mark.parametrize(
+    ("error_ms", "have_run"), [(-8_192, [True, True]), (128, [False, True]), (8_192, [False, False])]
+)
+def test_erasure_applies_up_to_the_moment_that_its_call_names(error_ms: int, have_run: list[bool]) -> None:
+    assert erase_with_a_corrupted_clock(error_ms=error_ms) == have_run
+
+
+def test_erasure_that_names_no_member_erases_nothing() -> None:
+    assert erase_with_a_corrupted_clock(flips_node_id=True) == [True, True]
+
+
+@pytest.mark.parametrize("specs", [[QUICK.spec], [TaskSpec("hourly")]], ids=["removed", "no longer periodic"])
+def test_next_run_of_a_task_that_has_lost_its_schedule_is_unknown(specs: list[TaskSpec]) -> None:
+    reply = deploy_while_the_next_run_is_awaited(*specs)
+    assert isinstance(reply, Refused)
+    assert reply.reason is Refusal.UNKNOWN_JOB
 
 
 def test_resent_call_may_repeat_a_generated_id_whose_result_was_evicted() -> None:
