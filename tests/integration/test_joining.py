@@ -73,6 +73,12 @@ async def one_cluster(*nodes: zhero.Node) -> None:
     assert [item.joined for item in nodes[0].members()].count(1) == 1
 
 
+async def denies_unknown_job(node: zhero.Node) -> bool:
+    with pytest.raises((zhero.JobNotFound, zhero.JobOutOfReach)) as raised:
+        await node.job("never")
+    return raised.type is zhero.JobNotFound
+
+
 async def readiness(node: zhero.Node) -> int:
     return (await Dashboard(node).handle(Request("GET", "/ready"))).status
 
@@ -137,6 +143,8 @@ def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) ->
                 delayed.append(await node.enqueue(double, {"number": number}, run_in=NEVER_S))
                 await node.pause(double, {"number": 10 + number})
                 paused.append(await node.enqueue(double, {"number": 10 + number}))
+            with pytest.raises(zhero.JobOutOfReach, match="an address in `join` has not answered"):
+                await one.job(delayed[1].id)
             pods.addresses = ["127.0.0.2", "127.0.0.3"]
             async with asyncio.timeout(TIMEOUT_S):
                 while [plan.name for plan in await two.plans()] != ["plan-0", "plan-1"]:
@@ -146,6 +154,19 @@ def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) ->
                 await node.resume(double, {"number": 10 + number})
             assert [await job.result(TIMEOUT_S) for job in paused] == [20, 22]
             assert [await job.cancel() for job in delayed] == [True, True]
+            await until(lambda: denies_unknown_job(one))
+
+    asyncio.run(main())
+
+
+@pytest.mark.release
+@needs_loopback_range
+def test_seed_that_is_another_address_of_the_node_hides_no_jobs(pods: Pods) -> None:
+    async def main() -> None:
+        pods.addresses = ["127.0.1.1"]  # Debian gives the host's own name this address.
+        async with pods.node("127.0.1.1", advertise="tcp://127.0.0.2:0", solo_after=1) as node:
+            await one_cluster(node)
+            await until(lambda: denies_unknown_job(node))
 
     asyncio.run(main())
 

@@ -875,7 +875,7 @@ class Hub(HubBase):
         """Return a snapshot of every dynamic schedule that has not ended, sorted by name.
 
         If no member has a schedule, the call waits up to 15 seconds for a running failover or recovery. If that has not
-        ended, the delayed queue is lost or a journal is unused, the list is empty although schedules may exist. The
+        ended, or jobs may be out of reach (see `JobOutOfReach`), the list is empty although schedules may exist. The
         node or client then logs a warning, once for as long as this lasts.
         """
         return await schedules.look_up_schedules(self)

@@ -170,7 +170,7 @@ class JobOutOfReach(NotReached):
     """No member has the job, but it may be across a network partition, in a lost shard or in an unused journal.
 
     Do not enqueue the job again unless it may run twice: it continues if its node or its journal returns. `zhero
-    status` shows the cause. An unreachable member or a loss is remembered for 24 hours, or until it returns.
+    status` shows the cause. An unreachable host or a loss is remembered for 24 hours, or until it returns.
     """
 
 

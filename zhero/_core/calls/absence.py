@@ -9,7 +9,8 @@ No index records which member has a job, so a *lookup* asks the members in *roun
 A job is absent after two clean rounds in a row. One is not enough: a successor can reply before it receives the job,
 and the source after it has given the job away. The successor then finds the job in the second round.
 
-While a loss, an unused journal or a missing member is known, two clean rounds show only that no member has the job.
+While a loss, an unused journal, a missing member or a silent seed is known, two clean rounds show only that no member
+has the job.
 
 `routing.py` and `gather.py` send the rounds, and `Absence.judge` decides for both.
 """
@@ -42,6 +43,7 @@ RETRY_MS = 250
 """The pause before a call is sent again."""
 HAS_FINISHED = Refused(Refusal.UNKNOWN_JOB, "(finished)")
 """The reply of a job's primary to `FindJob` or to a forwarded `SendMail`, if the job has finished."""
+_OTHER_SIDE = (Blocker.PARTITION.value, Blocker.SILENT_SEED.value)
 
 
 class Verdict(Enum):
@@ -132,17 +134,17 @@ class Absence:
             lookup.doubt = lookup.doubt or blocker.value
         if type(call) is SaveCheckpoint:  # Its run must not save, whether the job is gone or out of reach.
             return Verdict.ABSENT
-        if type(call) is AwaitResult and call.sent_to is not None and lookup.doubt == Blocker.PARTITION.value:
+        if type(call) is AwaitResult and call.sent_to is not None and lookup.doubt in _OTHER_SIDE:
             return Verdict.ABSENT  # The client sends its call again, and a merge makes one job of the two copies.
         return Verdict.OUT_OF_REACH if lookup.doubt else Verdict.ABSENT
 
-    def with_doubt(self, answer: Answer, sender: Incarnation) -> Answer:
+    def with_doubt(self, answer: Answer, sender: Incarnation, now_ms: int) -> Answer:
         """Return this node's reply to another member's lookup, with the doubt that only this host can have."""
-        if type(answer) is not Refused or Blocker.UNUSED_JOURNAL not in self._readiness:
+        if type(answer) is not Refused or not (blocker := self._readiness.why_not_deny_on_host(now_ms)):
             return answer
         member, directory_id = self._members.get(sender), self._members.local.directory_id
-        is_sibling = member is not None and member.directory_id == directory_id != 0  # It sees the same journals.
-        return answer if is_sibling or answer == HAS_FINISHED else replace(answer, doubt=Blocker.UNUSED_JOURNAL.value)
+        is_sibling = member is not None and member.directory_id == directory_id != 0  # It has the same doubts.
+        return answer if is_sibling or answer == HAS_FINISHED else replace(answer, doubt=blocker.value)
 
     def can_skip(self, member: Member, call: Call) -> bool:
         """Return whether a member is slow to reply, and cannot have the job that `call` looks for."""

@@ -281,7 +281,7 @@ class ClusterCalls:
             answer = self._inspection.status(message.call, now_ms, only_self=True)
         else:
             answer = self._own_answers[type(message.call)](message.call, now_ms)
-        answer = self._absence.with_doubt(answer, sender)
+        answer = self._absence.with_doubt(answer, sender, now_ms)
         self._effects.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
 
     def process_pending(self, now_ms: int) -> None:

@@ -107,7 +107,7 @@ class LocalCalls:
         elif not self.try_handle(caller, call, to_owner, now_ms):
             moving = to_owner or self.has_job(job)
             refused = Refused(Refusal.NOT_PRIMARY if moving else Refusal.UNKNOWN_JOB, f"{job:032x}")
-            self._effects.reply(caller, self._absence.with_doubt(refused, caller.incarnation))
+            self._effects.reply(caller, self._absence.with_doubt(refused, caller.incarnation, now_ms))
 
     def try_handle(self, caller: Caller, call: Call, to_owner: bool, now_ms: int) -> bool:
         """Handle the call if this node is responsible for it, and return whether the call was handled.

@@ -182,7 +182,7 @@ class Components:
             lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
         )
         self.replicas = Replicas(self.shards, self.limits, self.effects, self.codec.external_ids)
-        self.readiness = Readiness(self.members, self.majority, self.shards, self.effects)
+        self.readiness = Readiness(self.members, self.majority, self.membership.silent_seeds, self.shards, self.effects)
 
     def _create_dispatch(self) -> None:
         members, shards, effects, codec = self.members, self.shards, self.effects, self.codec

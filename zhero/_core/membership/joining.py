@@ -35,6 +35,7 @@ from ..effects.buffer import EffectBuffer
 from .detector import FailureDetector
 from .founding import UNRESOLVED, Founding
 from .member_list import DepartedMember, Member, MemberList
+from .silent_seeds import SilentSeeds
 from .swim import Swim
 
 FIRST_RETRY_MS = 200
@@ -81,6 +82,7 @@ class Joining:
 
     def __post_init__(self) -> None:
         self.founding = Founding(self._limits)
+        self.silent_seeds = SilentSeeds(self._member_list)
         self._seeds: dict[str, None] = {}
         self._contacted_seeds: dict[str, None] = {}  # seeds that were sent a join request
         self._is_searching = False
@@ -129,6 +131,7 @@ class Joining:
         own_endpoint = self._member_list.local.info.endpoint
         others = dict.fromkeys(seed for seed in seeds if seed.removeprefix(UNRESOLVED) != own_endpoint)
         self.founding.set_seeds(others)
+        self.silent_seeds.set_seeds(others if self.founding.needs_every_seed else ())
         self._seeds = dict.fromkeys(seed for seed in others if not seed.startswith(UNRESOLVED))
 
     def handle_seed_left(self, now_ms: int) -> None:
@@ -197,10 +200,7 @@ class Joining:
             self._retry_at_ms = now_ms + self._retry_delay_ms
             self._retry_delay_ms = min(4 * self._profile.heartbeat_ms, 2 * self._retry_delay_ms)
         for endpoint in targets:
-            request = self._make_sync(wants_reply=True)
-            if self._is_searching and self.founding.needs_every_seed:
-                request.asked_seed = endpoint
-            self._send_to_endpoint(endpoint, request)
+            self._send_join_request(endpoint)
 
     def _retry_absent_seeds(self, now_ms: int) -> None:
         """Send a join request to each seed on a host that has no member."""
@@ -208,7 +208,13 @@ class Joining:
         hosts = {member.info.host for member in self._member_list}
         for seed in self._seeds:
             if seed.rpartition(":")[0] not in hosts:
-                self._send_to_endpoint(seed, self._make_sync(wants_reply=True))
+                self._send_join_request(seed)
+
+    def _send_join_request(self, endpoint: str) -> None:
+        request = self._make_sync(wants_reply=True)
+        if self.founding.needs_every_seed:
+            request.asked_seed = endpoint
+        self._send_to_endpoint(endpoint, request)
 
     def give_up(self, endpoints: Sequence[str]) -> None:
         """Stop searching for a cluster, and never join or found one.
@@ -244,9 +250,10 @@ class Joining:
         updates += [member.as_update for member in self._member_list.others]
         return SyncMembers(updates, wants_reply)
 
-    def _send_sync(self, member: Incarnation, now_ms: int, *, wants_reply: bool) -> None:
+    def _send_sync(self, member: Incarnation, now_ms: int, *, wants_reply: bool, answered_seed: str = "") -> None:
         """Send this node's member list to a member."""
         sync = self._make_sync(wants_reply=wants_reply)
+        sync.answered_seed = answered_seed
         sync.updates[1:1] = self._left_predecessors(self._member_list.others, now_ms)
         self._effects.send(member, sync)
 
@@ -292,6 +299,7 @@ class Joining:
         if member is None:
             return
         member.last_seen_at_ms = max(member.last_seen_at_ms, now_ms)
+        self.silent_seeds.record_answers([message.answered_seed])
         for update in message.updates:
             if (
                 update.member.incarnation == self._swim.local_incarnation
@@ -301,7 +309,7 @@ class Joining:
                 self._become_member(update.join_number, now_ms)
         self._swim.apply_updates(sender, message.updates, now_ms)
         if (message.wants_reply or needs_join_number) and sender in self._member_list:
-            self._send_sync(sender, now_ms, wants_reply=False)
+            self._send_sync(sender, now_ms, wants_reply=False, answered_seed=message.asked_seed)
 
     def introduce_to(self, info: MemberInfo) -> None:
         """Send this node's member list to the node `info`, so that the two nodes exchange their lists.
@@ -453,6 +461,9 @@ class Joining:
     def tick(self, now_ms: int) -> None:
         if self._is_searching and self.founding.poll(now_ms, knows_member=bool(self._member_list.others)):
             self._report_silent_seeds(0)
+            if self.founding.silent_seeds:
+                wall_ms = self._member_list.time.wall_ms(now_ms)
+                self.silent_seeds.record_founding(wall_ms, wall_ms)
             self._become_member(1, now_ms)
         if self._unannounced and now_ms >= self._announce_at_ms:
             self._announce(now_ms)

@@ -34,17 +34,18 @@ class LossList:
 
     def current(self, wall_ms: int) -> list[ShardLoss]:
         """Return the recent losses that have not been recovered, oldest first."""
-        return [loss for loss in self._losses.values() if not loss.is_recovered and _is_recent(loss, wall_ms)]
+        return [loss for loss in self._losses.values() if not loss.is_recovered and is_recent(loss.at_ms, wall_ms)]
 
     def merge(self, losses: Iterable[ShardLoss], wall_ms: int) -> None:
         """Add records, and drop those that are too old or too many."""
         merged = dict(self._losses)
         for loss in losses:
             merged[loss.shard_id] = max(loss, merged.get(loss.shard_id, loss), key=_rank)
-        recent = [loss for loss in merged.values() if _is_recent(loss, wall_ms)]
+        recent = [loss for loss in merged.values() if is_recent(loss.at_ms, wall_ms)]
         recent.sort(key=lambda loss: (loss.at_ms, loss.shard_id))
         self._losses = {loss.shard_id: loss for loss in recent[-LOSSES_MAX_COUNT:]}
 
 
-def _is_recent(loss: ShardLoss, wall_ms: int) -> bool:
-    return abs(wall_ms - loss.at_ms) < LOSS_TTL_MS  # A record from a clock that is far ahead must not stay forever.
+def is_recent(at_ms: int, wall_ms: int) -> bool:
+    """Return whether a record of jobs that are out of reach still counts."""
+    return abs(wall_ms - at_ms) < LOSS_TTL_MS  # A record from a clock that is far ahead must not stay forever.

@@ -121,7 +121,7 @@ class Membership:
         self.departures = Departures(member_list, self.swim, self.link, effects)
         self.relays = Relays(member_list, self.swim, self.link, profile)
         self.override_sync = OverrideSync(member_list, effects)
-        self.founding = self.joining.founding
+        self.founding, self.silent_seeds = self.joining.founding, self.joining.silent_seeds
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
         self._handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
@@ -166,7 +166,8 @@ class Membership:
             is_call = any(isinstance(message, CLIENT_MESSAGES) for message in frame.messages)
             return [Hello()] if is_client and is_call and frame.to.is_same_process(local) else []
         member = self._member_list.members.get(sender)
-        if member is self._member_list.local:
+        if member is self._member_list.local:  # A seed can be another address of this node.
+            self.silent_seeds.record_answers([it.asked_seed for it in frame.messages if type(it) is SyncMembers])
             return []
         if member is not None:
             return self._receive_from_member(member, frame, now_ms)
@@ -435,7 +436,7 @@ class Membership:
         pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
         table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses, local.pool_slots)
         table.overrides_hash = self._member_list.overrides.hash
-        table.missing = self._member_list.missing.known
+        table.missing, table.founded_at_ms = self._member_list.missing.known, self.silent_seeds.founded_at_ms
         self._effects.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses) + len(table.missing)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
@@ -456,6 +457,7 @@ class Membership:
         wall_ms = self._member_list.time.wall_ms(now_ms)
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
         self._member_list.missing.merge(message.missing, wall_ms)
+        self.silent_seeds.record_founding(message.founded_at_ms, wall_ms)
         self.override_sync.handle_hash(sender, message.overrides_hash, now_ms)
         self._on_tasks_changed(now_ms)
 

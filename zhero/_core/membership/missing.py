@@ -9,8 +9,10 @@ from dataclasses import replace
 from typing import Protocol
 
 from zhero._model.schema.health import MissingMember
-from zhero._model.schema.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT
+from zhero._model.schema.limits import LOSSES_MAX_COUNT
 from zhero._model.schema.members import Incarnation
+
+from .losses import is_recent
 
 
 class _Member(Protocol):
@@ -31,7 +33,7 @@ class MissingMembers:
     def has_any(self, members: Collection[_Member], wall_ms: int) -> bool:
         """Return whether a member is missing, and none of these live members continues its work."""
         return any(
-            _is_recent(record, wall_ms) and not (record.is_found or any(_continues(it, record) for it in members))
+            is_recent(record.at_ms, wall_ms) and not (record.is_found or any(_continues(it, record) for it in members))
             for record in self.known
         )
 
@@ -42,14 +44,10 @@ class MissingMembers:
     def merge(self, records: Iterable[MissingMember], wall_ms: int) -> None:
         """Add records, and drop those that are too old or too many."""
         ranked = sorted([*self.known, *records], key=lambda it: (it.is_found, -it.at_ms, it.directory_id))
-        merged = {record.member: record for record in ranked if _is_recent(record, wall_ms)}
+        merged = {record.member: record for record in ranked if is_recent(record.at_ms, wall_ms)}
         self.known = sorted(merged.values(), key=lambda it: (it.at_ms, it.member))[-LOSSES_MAX_COUNT:]
 
 
 def _continues(member: _Member, record: MissingMember) -> bool:
     # A node keeps its id only together with its memory or its journal.
     return member.incarnation.node == record.member.node or member.directory_id == record.directory_id != 0
-
-
-def _is_recent(record: MissingMember, wall_ms: int) -> bool:
-    return abs(wall_ms - record.at_ms) < LOSS_TTL_MS  # A record from a clock that is far ahead must not stay forever.

@@ -19,6 +19,7 @@ from ..effects.buffer import EffectBuffer
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..membership.shutdown import Stage
+from ..membership.silent_seeds import SilentSeeds
 from .log import LocalShards
 from .roles import Role
 
@@ -33,9 +34,12 @@ class Readiness:
     reasons state them with `set`.
     """
 
-    def __init__(self, members: MemberList, majority: Majority, shards: LocalShards, effects: EffectBuffer) -> None:
+    def __init__(
+        self, members: MemberList, majority: Majority, seeds: SilentSeeds, shards: LocalShards, effects: EffectBuffer
+    ) -> None:
         self._members = members
         self._majority = majority
+        self._seeds = seeds
         self._shards = shards
         self._effects = effects
         self._stated: set[Blocker] = set()
@@ -95,11 +99,18 @@ class Readiness:
         # Only a delayed shard stores custom ids.
         if any(loss.shard_id.name == "delayed" or not is_custom_id for loss in losses):
             return Blocker.LOSS
-        if Blocker.UNUSED_JOURNAL in self._stated:
-            return Blocker.UNUSED_JOURNAL
+        if blocker := self.why_not_deny_on_host(now_ms):
+            return blocker
         # In majority mode, the other side of a partition accepts no jobs.
         is_split = not self._majority.is_enabled and members.missing.has_any(members.members.values(), wall_ms)
         return Blocker.PARTITION if is_split else None
+
+    def why_not_deny_on_host(self, now_ms: int) -> Blocker | None:
+        """Return such a reason that the members on other hosts may not know."""
+        if Blocker.UNUSED_JOURNAL in self._stated:
+            return Blocker.UNUSED_JOURNAL
+        # Majority mode does not exclude this: each cluster is a majority of the members that it knows.
+        return Blocker.SILENT_SEED if self._seeds.may_hide_cluster(self._members.time.wall_ms(now_ms)) else None
 
     def report(self, now_ms: int) -> None:
         """Emit an event for a reason that has stopped the jobs of this node for `REPORT_AFTER_MS`."""

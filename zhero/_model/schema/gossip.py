@@ -167,8 +167,8 @@ class SyncMembers:
     It can also list processes that have just left. If `wants_reply` is set, the receiver replies with its own list.
 
     Attributes:
-        asked_seed: The seed address to which a starting node has sent this join request, or "".
-        answered_seed: The `asked_seed` of the request that this message answers, if the sender is starting too.
+        asked_seed: The seed address to which the sender has sent this join request, or "".
+        answered_seed: The `asked_seed` of the request that this message answers.
     """
 
     updates: list[MemberUpdate]
@@ -203,6 +203,7 @@ class TaskTable:
         pools: How `slots` is divided between named queues.
         overrides_hash: See `Heartbeat`.
         missing: See `MissingMembers.known`.
+        founded_at_ms: See `SilentSeeds`.
     """
 
     specs: list[TaskSpec]
@@ -213,6 +214,7 @@ class TaskTable:
     pools: PoolSlots = ()
     overrides_hash: int = 0
     missing: list[MissingMember] = field(default_factory=list[MissingMember])
+    founded_at_ms: int = 0
 
 
 Gossip = (

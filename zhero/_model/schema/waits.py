@@ -40,6 +40,7 @@ class Blocker(Enum):
     ERASURE = "it is removing erased jobs from its queues"
     LOSS = "all copies of some jobs are out of reach"
     PARTITION = "a member that was declared dead in the last 24 hours may be running across a network partition"
+    SILENT_SEED = "an address in `join` has not answered since this cluster started, and may be in another cluster"
 
 
 @dataclass(frozen=True, slots=True)

@@ -473,6 +473,7 @@ MESSAGES: list[Message] = [
         [PAUSE],
         [LOSS],
         missing=[MissingMember(PEER, 7, 1_800_000_000_000)],
+        founded_at_ms=1_800_000_000_001,
     ),
     PeerRequest(8, CALLS[-2]),
     PeerResponse(8, ANSWERS[0], True),
