@@ -170,20 +170,34 @@ def awaits_lost_child(live_nodes: list[SimNode]) -> bool:
     )
 
 
-def _awaited_job(node: SimNode, record: JobRecord, live_nodes: list[SimNode]) -> JobId | None:
-    """Return the job that a parcel is for, if that job may return with a lost shard."""
+def awaits_unknown_job(live_nodes: list[SimNode]) -> bool:
+    """Return whether a parcel is for a job that no node has."""
+    jobs = (_addressee(record) for _, record in stored_records(live_nodes))
+    return any(job and _is_unknown(job, live_nodes) for job in jobs)
+
+
+def _addressee(record: JobRecord) -> JobId | None:
+    """Return the job to which a record is still to be delivered, if the record is a parcel."""
     parcel = parcel_in(record.header, ()) if record.header.task == MESSAGE_TASK else None
     if parcel is None or parcel.action is not ParcelAction.DELIVER or record.state is JobState.DEAD:
         return None
-    return parcel.job if _may_return(parcel.job, node, live_nodes) else None
+    return parcel.job
+
+
+def _awaited_job(node: SimNode, record: JobRecord, live_nodes: list[SimNode]) -> JobId | None:
+    """Return the job that a parcel is for, if that job may return with a lost shard."""
+    job = _addressee(record)
+    return job if job and _may_return(job, node, live_nodes) else None
+
+
+def _is_unknown(job: JobId, live_nodes: list[SimNode]) -> bool:
+    shards = [log.shard for node in live_nodes for log in node.engine.status.shards]
+    return not any(job in shard or shard.results.outcome(job) is not None for shard in shards)
 
 
 def _may_return(job: JobId, node: SimNode, live_nodes: list[SimNode]) -> bool:
     """Return whether no node has a job or its result, and `node` knows of a lost shard."""
-    shards = [log.shard for other in live_nodes for log in other.engine.status.shards]
-    if any(job in shard or shard.results.outcome(job) is not None for shard in shards):
-        return False
-    return not all(loss.is_recovered for loss in node.engine.status.losses.known)
+    return _is_unknown(job, live_nodes) and not all(loss.is_recovered for loss in node.engine.status.losses.known)
 
 
 def _cancelled_by(entry: Entry) -> Iterator[JobId]:

@@ -21,7 +21,7 @@ from zhero._model.schema.overrides import SetLimit
 from zhero._model.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
 from zhero._model.schema.values import JobState
 
-from ..checkers.children import awaited_jobs, awaits_lost_child
+from ..checkers.children import awaited_jobs, awaits_lost_child, awaits_unknown_job
 from ..checkers.cluster import ClusterChecker
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import find_disagreement
@@ -229,10 +229,9 @@ class LivenessPhase:
             for job in ordered[:1]:
                 address.local_caller.call(RetryFailedJob(job))
 
-    def _let_losses_expire(self) -> None:
-        """Skip the time for which a loss is shown. Until then, a parent must not take a missing child for lost."""
+    def _let_doubts_expire(self) -> None:
+        """Skip the time for which a job that no member has may be in a lost shard or on an absent host."""
         simulation = self._simulation
-        simulation.coverage["loss expired for a waiting parent"] += 1
         for node in simulation.live_nodes:
             node.suspend()
         simulation.skip_time(1000 * LOSS_TTL_MS)
@@ -265,8 +264,14 @@ class LivenessPhase:
             if backlog <= loss_checker.unfinished_jobs():
                 break
         if not is_done() and awaits_lost_child(simulation.live_nodes):
-            self._let_losses_expire()
+            simulation.coverage["loss expired for a waiting parent"] += 1
+            self._let_doubts_expire()
             simulation.run_until(simulation.now_us + max_us, is_done)
+        if not all(address.live_node for address in simulation.addresses):  # That host may be across a partition.
+            simulation.run_until(simulation.now_us + max_us, lambda: not awaits_unknown_job(simulation.live_nodes))
+            if awaits_unknown_job(simulation.live_nodes):
+                self._let_doubts_expire()
+                simulation.run_until(simulation.now_us + max_us, is_done)
         for node in simulation.live_nodes:
             if node.observed.is_leaving:
                 raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
