@@ -80,6 +80,7 @@ def since_the_first_refusal(finding, history):
     return finding.at - min(event.at for event in history["error"] if "QueueFull" in event.error)
 
 
+FULL_DISK_WARNINGS = (r"^! journal disk full", r"^! history is incomplete", r"^! erased data is still on disk")
 REFUSALS = tuple(
     Known(
         kind, "the pod refuses new jobs, also those of a running job", "QueueFull.*node web1-", while_the_disk_is_full
@@ -88,7 +89,7 @@ REFUSALS = tuple(
 )
 
 
-@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full", r"^! history is incomplete"), known=REFUSALS)
+@on_pods("full-disk", small_disk, warnings=FULL_DISK_WARNINGS, known=REFUSALS)
 def full_disk(cluster):
     """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
     fill(cluster, "shop-0")
@@ -104,7 +105,7 @@ FULL_STORE = Known("error", "jobs are refused until the nodes have left the full
 @on_pods(
     "full-disk-stores",
     small_stores,
-    warnings=(r"^! journal disk full", r"^! history is incomplete"),
+    warnings=FULL_DISK_WARNINGS,
     known=(FULL_STORE,),
 )
 def full_disk_stores(cluster):
