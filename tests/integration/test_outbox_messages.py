@@ -11,6 +11,7 @@ from sqlalchemy.orm import Session
 import zhero
 from tests.integration.test_outbox import column, engine, execute, outbox, running, short_intervals, transaction
 from tests.support.databases import running_database
+from tests.support.ports import free_port, needs_loopback_range
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
 from zhero._api.queries import outboxed_jobs
@@ -213,6 +214,37 @@ def test_message_for_a_job_across_a_partition_stays_and_holds_up_no_other(outbox
         job = collect.options(id="elsewhere").enqueue_sync()
         chat.send_sync(job.id, 0)
         assert job.result_sync(timeout=30) == [True]
+
+
+@pytest.mark.slow
+@needs_loopback_range
+def test_message_for_an_unknown_job_stays_for_a_day_while_a_seed_is_silent(outbox, transaction, engine, tmp_path):
+    port = free_port()
+    near, far = f"tcp://127.0.0.2:{port}", f"tcp://127.0.0.3:{port}"
+    shared = {"cluster": "silent-seed", "secret": "one passphrase for all", "port_count": 4}
+    on_near = shared | {"bind": near, "runtime_dir": tmp_path / "near"}
+    on_far = shared | {"bind": far, "runtime_dir": tmp_path / "far", "data_dir": tmp_path / "data"}
+    with running(collect, **on_far) as node:
+        node.enqueue_sync(collect.options(id="elsewhere"))
+
+    with running(collect, **on_near) as old, running(collect, outbox.task, join=[near, far], **on_near) as node:
+        until_sync(lambda: sum(bool(member.joined) for member in node.members()) == 2)
+        old.stop()  # This reload has added the far host to `join`.
+        ended = node.enqueue_sync(collect.options(id="ended"))
+        assert node.cancel_sync(ended.id)
+        with transaction() as session:
+            outbox.send(session, chat, "elsewhere", 0)
+            for job_id in ("elsewhere", "ended", "never", "old"):
+                outbox.send(session, approval, job_id, True)
+        execute(engine, "UPDATE zhero_outbox SET called_at_ns = called_at_ns - 86400000000000 WHERE job = 'old'")
+        until_sync(
+            lambda: column(engine, "job") == ["elsewhere", "elsewhere", "never"] and all(column(engine, "error"))
+        )
+        assert f"{far} in `join` does not reply" in column(engine, "error")[0]
+
+        with running(collect, join=[member.endpoint for member in node.members()], durable_disk=True, **on_far):
+            until_sync(lambda: not column(engine, "job"))
+            assert node.result_sync("elsewhere", timeout=30) == [True]
 
 
 def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):

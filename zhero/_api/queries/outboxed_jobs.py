@@ -42,7 +42,7 @@ async def await_relay[T](
         outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
         if not outboxes:
             raise
-    has_finished = await _has_finished(channel, job_id)  # A row can still have a new job with its custom id.
+    has_finished = await is_finished(channel, job_id)  # A row can still have a new job with its custom id.
     until_s, pause_s = time.monotonic() + wait_s, _POLL_MIN_S
     while True:
         # The tables are read first, because a row is removed only after the cluster has accepted its job.
@@ -73,7 +73,9 @@ def _is_in_outbox(task_names: set[str], job_id: str) -> bool | None:
     return None if unread else False
 
 
-async def _has_finished(channel: Channel, job_id: str) -> bool:
+async def is_finished(channel: Channel, job_id: str) -> bool:
+    """Return whether a member still has the outcome of a job."""
+
     async def has_outcome(job: JobId) -> bool:
         return isinstance(await channel.ask(AwaitResult(job, if_finished=True)), JobResult)
 

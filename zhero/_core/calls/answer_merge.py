@@ -141,6 +141,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         schedules=_merge_schedules(statuses),
         pauses=_merge_pauses(statuses),
         unreachable_nodes=_merge_unreachable_nodes(statuses),
+        silent_seeds=sorted(set(_flatten(item.silent_seeds for item in statuses))),
         deaths=latest_deaths(
             death
             for death in _flatten(item.deaths for item in statuses)

@@ -191,6 +191,7 @@ class Inspection:
             override_count=self._member_list.overrides.listed_count,
             orphaned_overrides=self._overrides.declared.orphans(self._member_list.overrides),
             deaths=witnessed_deaths(self._member_list, now_ms),
+            silent_seeds=self._membership.silent_seeds.current,
         )
 
     def _limit_usage(self, now_ms: int) -> list[LimitUsage]:

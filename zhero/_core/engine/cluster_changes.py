@@ -63,7 +63,7 @@ class ClusterChanges:
 
     def _handle_member_added(self, member: Member, now_ms: int) -> None:
         if member.incarnation in self.parts.members:
-            self.parts.membership.silent_seeds.check_members()
+            self.parts.membership.silent_seeds.review()
             if not self.parts.members.is_large:
                 self.parts.membership.override_sync.introduce(member)
                 self.parts.membership.send_task_table(member.incarnation)

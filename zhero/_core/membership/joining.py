@@ -299,7 +299,7 @@ class Joining:
         if member is None:
             return
         member.last_seen_at_ms = max(member.last_seen_at_ms, now_ms)
-        self.silent_seeds.record_answers([message.answered_seed])
+        self.silent_seeds.record_answer(message.answered_seed, member.info.host)
         for update in message.updates:
             if (
                 update.member.incarnation == self._swim.local_incarnation

@@ -166,8 +166,10 @@ class Membership:
             is_call = any(isinstance(message, CLIENT_MESSAGES) for message in frame.messages)
             return [Hello()] if is_client and is_call and frame.to.is_same_process(local) else []
         member = self._member_list.members.get(sender)
-        if member is self._member_list.local:  # A seed can be another address of this node.
-            self.silent_seeds.record_answers([it.asked_seed for it in frame.messages if type(it) is SyncMembers])
+        if member is self._member_list.local:
+            for message in frame.messages:
+                if type(message) is SyncMembers:  # A seed can be another address of this node.
+                    self.silent_seeds.record_answer(message.asked_seed, self._member_list.local.info.host)
             return []
         if member is not None:
             return self._receive_from_member(member, frame, now_ms)

@@ -11,13 +11,15 @@ import weakref
 from hashlib import blake2b
 from typing import Any
 
+from zhero._api.queries.outboxed_jobs import is_finished
 from zhero._api.steps.messages import Message
 from zhero._api.steps.sending import Sending, deliver
 from zhero._api.tasks.running_nodes import any_hub
 from zhero._api.tasks.template import HubBase
 from zhero._model.codec.encodings import WireInvalid
 from zhero._model.codec.values import decode, encode
-from zhero._model.schema.requests import GetStatus
+from zhero._model.schema.limits import LOSS_TTL_MS
+from zhero._model.schema.requests import ClusterStatus, GetStatus
 from zhero._model.views.outboxes import RELAY_WAIT_S
 from zhero._runtime.channel import Channel
 from zhero._system.concurrency.blocking import result_of, running_loop
@@ -77,22 +79,35 @@ def deliver_rows(channel: Channel, rows: list[Row]) -> tuple[int, str | None]:
 async def _deliver_row(channel: Channel, row: Row) -> str | None:
     try:
         sending = unpack_message(bytes(row.record))
-        wait_s = RELAY_WAIT_S - (time.time_ns() - row.called_at_ns) / 1e9
+        age_s = (time.time_ns() - row.called_at_ns) / 1e9
     except (WireInvalid, TypeError) as error:  # In SQLite, any column can have any type.
         return f"message for job {row.job}: cannot read the row: {error}"
     if sending.is_queued and not sending.key:
         sending = sending._replace(key=f"outbox {row.id}")
     try:
-        await _deliver_or_drop(channel, sending, wait_s)
+        await _deliver_or_keep(channel, sending, age_s)
     # A job can be out of reach for hours. Its messages wait, and must not hold up the other rows.
     except (JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull) as error:
         return f"message {sending.name}: {error}"
     return None
 
 
-async def _deliver_or_drop(channel: Channel, sending: Sending, wait_s: float) -> None:
+async def _deliver_or_keep(channel: Channel, sending: Sending, age_s: float) -> None:
+    """Deliver or drop a message, or raise `JobOutOfReach` if a host that is not in the cluster may have its job."""
     try:
-        await deliver(channel, sending, wait_s)
+        await deliver(channel, sending, RELAY_WAIT_S - age_s)
+    except JobNotFound:
+        seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
+        if seeds and 1000 * age_s < LOSS_TTL_MS and not await is_finished(channel, sending.job_id):
+            raise JobOutOfReach(
+                f"no member has job {sending.job_id!r}, but {seeds[0]} in `join` does not reply, and may have it"
+            ) from None
+        await _deliver_or_drop(channel, sending)  # A host may have joined since the lookup.
+
+
+async def _deliver_or_drop(channel: Channel, sending: Sending) -> None:
+    try:
+        await deliver(channel, sending, 0)
     except JobNotFound:
         LOG.warning(
             "! message dropped name=%s id=%s: the job has finished or never existed", sending.name, sending.job_id
@@ -110,7 +125,7 @@ def send_without_table(channel: Channel, sending: Sending) -> None:
         if previous is not None and not previous.done():
             await asyncio.wait([previous])
         await result_of(channel.ask_soon(GetStatus()))  # The transaction's jobs have taken this way too.
-        await _deliver_or_drop(channel, sending, 0)
+        await _deliver_or_drop(channel, sending)
 
     if loop is None:
         channel.run_sync(send(None))

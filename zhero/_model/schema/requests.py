@@ -877,6 +877,7 @@ class ClusterStatus:
         ignoring_overrides: Unused. It keeps its position in the wire format.
         orphaned_overrides: The names of the limits whose overrides apply to no job, because the code has changed.
         deaths: The members that have recently died, oldest first.
+        silent_seeds: The addresses in `join` whose hosts have no member.
     """
 
     members: list[MemberStatus]
@@ -904,6 +905,7 @@ class ClusterStatus:
     ignoring_overrides: list[str] = field(default_factory=list[str])
     orphaned_overrides: list[str] = field(default_factory=list[str])
     deaths: list[Death] = field(default_factory=list[Death])
+    silent_seeds: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)

@@ -75,7 +75,7 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = (), tasks: Iter
     if refused.reason is Refusal.NOT_PRIMARY and refused.doubt:
         return JobOutOfReach(
             f"cannot tell whether job {refused.detail} exists: no member has it, but {refused.doubt}. "
-            "See `zhero status`"
+            "See `zhero status` and `zhero doctor`"
         )
     if refused.reason is Refusal.UNKNOWN_TASK and refused.detail in (tasks := [*tasks]):
         return TaskNotFound(

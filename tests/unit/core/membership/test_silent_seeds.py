@@ -10,7 +10,7 @@ from zhero._core.membership.founding import UNRESOLVED
 from zhero._core.membership.joining import ABSENT_SEED_RETRY_MS
 from zhero._model.schema.ids import NO_JOB, JobId
 from zhero._model.schema.limits import LOSS_TTL_MS, Limits
-from zhero._model.schema.requests import AwaitResult, FindJob, JobList, Leave, Refusal, Refused
+from zhero._model.schema.requests import AwaitResult, FindJob, GetStatus, JobList, Leave, Refusal, Refused
 from zhero._model.schema.waits import Blocker
 
 WITH_JOIN = Limits(join_timeout_ms=1_000)
@@ -82,6 +82,18 @@ def test_silent_seed_raises_no_doubt_in_a_cluster_that_has_heard_from_all() -> N
     a = start(cluster, "a", "b")
     stop(cluster, start(cluster, "b", "a"))
     assert answers(start(cluster, "c", "a", "b"), a) == DENIAL
+
+
+def test_status_lists_the_seeds_of_all_members_whose_hosts_have_no_member() -> None:
+    cluster = Cluster(WITH_JOIN)
+    a = start(cluster, "a")
+    b = start(cluster, "b", "a", "c")
+    assert a.ask_and_wait(GetStatus()).silent_seeds == ["tcp://c:1"]
+    c = start(cluster, "c", "a")
+    cluster.run(100)
+    assert a.ask_and_wait(GetStatus()).silent_seeds == []
+    stop(cluster, c)
+    assert b.ask_and_wait(GetStatus()).silent_seeds == ["tcp://c:1"]
 
 
 def test_silent_port_on_the_host_of_a_member_raises_no_doubt() -> None:

@@ -421,6 +421,7 @@ ANSWERS: list[Answer] = [
         held=2,
         full_disks=["web-2"],
         deaths=[Death(MEMBER, 1_800_000_000_600, True)],
+        silent_seeds=["tcp://web-3:7040"],
     ),
     LeaveResult(1),
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),
