@@ -17,6 +17,7 @@ from tests.support.waiting import until_sync
 from zhero._api.queries import outboxed_jobs
 from zhero._api.steps.sending import Sending, deliver
 from zhero._core.membership.missing import MissingMembers
+from zhero._integrations.outbox import outbox as table_outbox
 from zhero._integrations.outbox import rows
 from zhero._integrations.outbox.messages import pack_message, unpack_message
 from zhero._integrations.outbox.outbox import TableOutbox
@@ -240,11 +241,32 @@ def test_message_for_an_unknown_job_stays_for_a_day_while_a_seed_is_silent(outbo
         until_sync(
             lambda: column(engine, "job") == ["elsewhere", "elsewhere", "never"] and all(column(engine, "error"))
         )
-        assert f"{far} in `join` does not reply" in column(engine, "error")[0]
+        assert f"{far} does not reply" in column(engine, "error")[0]
 
         with running(collect, join=[member.endpoint for member in node.members()], durable_disk=True, **on_far):
             until_sync(lambda: not column(engine, "job"))
             assert node.result_sync("elsewhere", timeout=30) == [True]
+
+
+def test_sweep_takes_jobs_and_new_messages_before_a_backlog(outbox, transaction, engine, checks, monkeypatch):
+    batches, relay_rows = [], table_outbox.relay_rows
+
+    def record(table, hub, keys):
+        batches.append([row.job for row in table.read(key.id for key in keys)])
+        return relay_rows(table, hub, keys)
+
+    monkeypatch.setattr(table_outbox, "relay_rows", record)
+    monkeypatch.setattr(table_outbox, "BATCH_COUNT", 1)
+    monkeypatch.setattr(table_outbox, "SWEEP_MAX_S", -1)
+    with running(collect, outbox.task):
+        with transaction() as session:
+            for job_id in ("refused-1", "refused-2", "new-1", "new-2"):
+                outbox.send(session, chat, job_id, 1)
+            outbox.enqueue(session, collect.options(id="job"))
+        execute(engine, "UPDATE zhero_outbox SET error = 'out of reach' WHERE job LIKE 'refused-%'")
+        make_rows_due(transaction)
+        until_sync(lambda: not column(engine, "job"))
+    assert batches == [["job"], ["new-1"], ["refused-1"], ["new-2"], ["refused-2"]]
 
 
 def test_wrong_arguments_raise_at_the_call(outbox, transaction, engine):

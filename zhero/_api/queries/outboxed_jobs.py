@@ -42,7 +42,7 @@ async def await_relay[T](
         outboxes = {name for name in await task_names(channel) if name.startswith(TASK_PREFIX)}
         if not outboxes:
             raise
-    has_finished = await is_finished(channel, job_id)  # A row can still have a new job with its custom id.
+    has_finished = wait_s > 0 and await is_finished(channel, job_id)  # A row can have a new job with its custom id.
     until_s, pause_s = time.monotonic() + wait_s, _POLL_MIN_S
     while True:
         # The tables are read first, because a row is removed only after the cluster has accepted its job.

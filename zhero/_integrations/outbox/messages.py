@@ -57,61 +57,66 @@ def unpack_message(record: bytes) -> Sending:
     return Sending(*decode(body))
 
 
-def deliver_rows(channel: Channel, rows: list[Row]) -> tuple[int, str | None]:
-    """Send the messages of some rows in order, any number of times.
+class Delivery:
+    """Sends the messages of one batch of committed rows. Each may be sent any number of times."""
 
-    Returns:
-        The number of rows that can be removed, and why the next one must stay, if there is one.
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._silent_seeds: list[str] | None = None
 
-    Raises:
-        NotReached: The cluster has not replied.
-    """
+    def send(self, rows: list[Row]) -> tuple[int, str | None]:
+        """Send the messages of some rows in order.
 
-    async def deliver_all() -> tuple[int, str | None]:
-        for count, row in enumerate(rows):
-            if (error := await _deliver_row(channel, row)) is not None:
-                return count, error
-        return len(rows), None
+        Returns:
+            The number of rows that can be removed, and why the next one must stay, if there is one.
 
-    return channel.run_sync(deliver_all())
+        Raises:
+            NotReached: The cluster has not replied.
+        """
+
+        async def send_all() -> tuple[int, str | None]:
+            for count, row in enumerate(rows):
+                if (error := await self._send_row(row)) is not None:
+                    return count, error
+            return len(rows), None
+
+        return self._channel.run_sync(send_all())
+
+    async def _send_row(self, row: Row) -> str | None:
+        try:
+            sending = unpack_message(bytes(row.record))
+            age_s = (time.time_ns() - row.called_at_ns) / 1e9
+        except (WireInvalid, TypeError) as error:  # In SQLite, any column can have any type.
+            return f"message for job {row.job}: cannot read the row: {error}"
+        if sending.is_queued and not sending.key:
+            sending = sending._replace(key=f"outbox {row.id}")
+        try:
+            await self._deliver_or_keep(sending, age_s)
+        # A job can be out of reach for hours. Its messages wait, and must not hold up the other rows.
+        except (JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull) as error:
+            return f"message {sending.name}: {error}"
+        return None
+
+    async def _deliver_or_keep(self, sending: Sending, age_s: float) -> None:
+        """Deliver or drop a message, or raise `JobOutOfReach` if a host that is not in the cluster may have its job."""
+        channel = self._channel
+        try:
+            await deliver(channel, sending, RELAY_WAIT_S - age_s)
+        except JobNotFound:
+            if self._silent_seeds is None:
+                self._silent_seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
+                await self._deliver_or_keep(sending, age_s)  # A host may have joined since the lookup.
+            elif self._silent_seeds and 1000 * age_s < LOSS_TTL_MS and not await is_finished(channel, sending.job_id):
+                raise JobOutOfReach(
+                    f"no member has job {sending.job_id!r}, but {self._silent_seeds[0]} does not reply and may have "
+                    "it; start that host, or remove it from `join`"
+                ) from None
+            else:
+                _log_drop(sending)
 
 
-async def _deliver_row(channel: Channel, row: Row) -> str | None:
-    try:
-        sending = unpack_message(bytes(row.record))
-        age_s = (time.time_ns() - row.called_at_ns) / 1e9
-    except (WireInvalid, TypeError) as error:  # In SQLite, any column can have any type.
-        return f"message for job {row.job}: cannot read the row: {error}"
-    if sending.is_queued and not sending.key:
-        sending = sending._replace(key=f"outbox {row.id}")
-    try:
-        await _deliver_or_keep(channel, sending, age_s)
-    # A job can be out of reach for hours. Its messages wait, and must not hold up the other rows.
-    except (JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull) as error:
-        return f"message {sending.name}: {error}"
-    return None
-
-
-async def _deliver_or_keep(channel: Channel, sending: Sending, age_s: float) -> None:
-    """Deliver or drop a message, or raise `JobOutOfReach` if a host that is not in the cluster may have its job."""
-    try:
-        await deliver(channel, sending, RELAY_WAIT_S - age_s)
-    except JobNotFound:
-        seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
-        if seeds and 1000 * age_s < LOSS_TTL_MS and not await is_finished(channel, sending.job_id):
-            raise JobOutOfReach(
-                f"no member has job {sending.job_id!r}, but {seeds[0]} in `join` does not reply, and may have it"
-            ) from None
-        await _deliver_or_drop(channel, sending)  # A host may have joined since the lookup.
-
-
-async def _deliver_or_drop(channel: Channel, sending: Sending) -> None:
-    try:
-        await deliver(channel, sending, 0)
-    except JobNotFound:
-        LOG.warning(
-            "! message dropped name=%s id=%s: the job has finished or never existed", sending.name, sending.job_id
-        )
+def _log_drop(sending: Sending) -> None:
+    LOG.warning("! message dropped name=%s id=%s: the job has finished or never existed", sending.name, sending.job_id)
 
 
 _last_sends: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[None]] = weakref.WeakKeyDictionary()
@@ -125,7 +130,10 @@ def send_without_table(channel: Channel, sending: Sending) -> None:
         if previous is not None and not previous.done():
             await asyncio.wait([previous])
         await result_of(channel.ask_soon(GetStatus()))  # The transaction's jobs have taken this way too.
-        await _deliver_or_drop(channel, sending)
+        try:
+            await deliver(channel, sending, 0)
+        except JobNotFound:
+            _log_drop(sending)
 
     if loop is None:
         channel.run_sync(send(None))

@@ -25,7 +25,7 @@ from zhero._system.diagnostics.logger import LOG
 
 from .committed import CommittedRows, Written, describe
 from .rows import ANSWER_TIMEOUT_S, new_message_row, new_row, relay_rows
-from .table import Row, RowKey, Table, as_ascii
+from .table import Row, RowKey, RowKind, Table, as_ascii
 
 SWEEP_INTERVAL = timedelta(seconds=2)
 SWEEP_MAX_S = 10.0
@@ -146,9 +146,12 @@ class TableOutbox:
     def _relay_due_rows(self, node: HubBase) -> None:
         # Rows that become due meanwhile wait for the next run, so that a refused row is tried only once.
         now_ms, until_s = _now_ms(), time.monotonic() + SWEEP_MAX_S
-        while (keys := self.table.find_due(now_ms, BATCH_COUNT)) and relay_rows(self.table, node, keys):
-            if time.monotonic() > until_s or getattr(node, "state", "") != "running":
-                break
+        for kind in RowKind:  # Each kind gets at least one batch, so that no backlog holds up the others.
+            while (keys := self.table.find_due(now_ms, BATCH_COUNT, kind)) and relay_rows(self.table, node, keys):
+                if getattr(node, "state", "") != "running":
+                    return
+                if time.monotonic() > until_s:
+                    break
 
 
 def _now_ms() -> int:

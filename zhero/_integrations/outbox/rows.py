@@ -28,7 +28,7 @@ from zhero._runtime.storage.inbox.relay import (
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import NotReached
 
-from .messages import deliver_rows, pack_message
+from .messages import Delivery, pack_message
 from .table import Row, RowKey, Table, as_ascii
 
 WRITER_HEAD_START_MS = 2_000
@@ -94,10 +94,11 @@ def _relay_batch(table: Table, hub: HubBase, rows: list[Row]) -> bool:
         if row.task == MESSAGE_TASK:
             by_job.setdefault(row.job, []).append(row)
     sent, failures, new_errors = list[str](), dict[str, Failure](), set[str]()
+    delivery = Delivery(hub._channel)
     try:
         for job, messages in by_job.items():
             ready, stuck = _line_up(table, hub, messages)
-            count, error = deliver_rows(hub._channel, ready)
+            count, error = delivery.send(ready)
             sent += [row.id for row in ready[:count]]
             for row in ready[count:] + stuck:
                 text, error = error or f"message for job {job}: an earlier row of that job is stuck", None

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
 from zhero._model.schema.stored_as_jobs import MESSAGE_TASK
@@ -67,6 +68,14 @@ class Row(NamedTuple):
     is_in_doubt: bool = False
 
 
+class RowKind(Enum):
+    """The SQL conditions of the kinds of rows, most urgent first. Each message needs its own lookups, which is slow."""
+
+    JOB = f"task <> '{MESSAGE_TASK}'"
+    NEW_MESSAGE = f"task = '{MESSAGE_TASK}' AND error IS NULL"
+    REFUSED_MESSAGE = f"task = '{MESSAGE_TASK}' AND error IS NOT NULL"
+
+
 class RowKey(NamedTuple):
     """The id and the size of a row, with which rows are read in batches of a limited size."""
 
@@ -121,9 +130,10 @@ class Table:
         sql = f"SELECT COUNT(*), COUNT(error), MIN(called_at_ns), MIN(due_at_ms), MAX(error) FROM {self.name}"
         return Summary(*self.database.query(sql, {})[0])
 
-    def find_due(self, now_ms: int, count: int) -> list[RowKey]:
+    def find_due(self, now_ms: int, count: int, kind: RowKind) -> list[RowKey]:
         """Return the rows that are due, except those that a transaction has locked, whose removal would block."""
-        sql = f"SELECT id, LENGTH(record) FROM {self.name} WHERE due_at_ms <= :now ORDER BY due_at_ms, id"
+        where = f"due_at_ms <= :now AND {kind.value}"
+        sql = f"SELECT id, LENGTH(record) FROM {self.name} WHERE {where} ORDER BY due_at_ms, id"
         lock = "" if self.database.dialect == "sqlite" else " FOR UPDATE SKIP LOCKED"
         return [RowKey(*values) for values in self.database.query(f"{sql} LIMIT {count}{lock}", {"now": now_ms})]
 

@@ -227,7 +227,7 @@ def _describe_outbox(outbox: OutboxView) -> str:
         return f"{text}: this is a backlog, or an open transaction has locked the rows"
     return (
         f"{text}; {outbox.refused} could not be enqueued and will be tried again: {outbox.error}; the column `error` "
-        "has each row's reason, and deleting a row drops its job"
+        "has each row's reason, and deleting a row drops its job or message"
     )
 
 
