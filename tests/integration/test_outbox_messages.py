@@ -15,7 +15,7 @@ from tests.support.ports import free_port, needs_loopback_range
 from tests.support.released import CURRENT, PREVIOUS, Deployment
 from tests.support.waiting import until_sync
 from zhero._api.queries import outboxed_jobs
-from zhero._api.steps.sending import Sending, deliver
+from zhero._api.steps.sending import Sending, store_message
 from zhero._core.membership.missing import MissingMembers
 from zhero._integrations.outbox import outbox as table_outbox
 from zhero._integrations.outbox import rows
@@ -178,7 +178,7 @@ def test_message_stays_behind_a_refused_job(outbox, transaction, engine):
         until_sync(lambda: all(column(engine, "error")))
         assert "an earlier row of that job is stuck" in column(engine, "error")[2]
         with pytest.raises(zhero.NotReached, match="still in the outbox"):
-            channel_of(node).run_sync(deliver(channel_of(node), Sending(job_id, "chat", "", True, b"\x01"), wait_s=0))
+            channel_of(node).run_sync(store_message(channel_of(node), Sending(job_id, "chat", "", True, b"\x01"), 0))
         node.set_tasks([collect, outbox.task])
         until_sync(lambda: not column(engine, "id"))
         assert node.result_sync(job_id, timeout=30) == [True]
@@ -190,12 +190,12 @@ def test_message_for_an_unknown_job_is_dropped_and_a_damaged_row_stays(
     with running(outbox.task) as node:
         node.pause_sync(outbox.task)
         with transaction() as session:
-            outbox.send(session, chat, "unknown", 1)
+            outbox.send(session, chat, "un\nknown", 1)
             outbox.send(session, chat, "damaged", 1)
         execute(engine, "UPDATE zhero_outbox SET record = x'00' WHERE job = 'damaged'")
         node.resume_sync(outbox.task)
         until_sync(lambda: column(engine, "job") == ["damaged"] and all(column(engine, "error")))
-        assert "message dropped name=chat id=unknown" in caplog.text
+        assert r"message dropped name=chat id=un\nknown" in caplog.text
         with pytest.raises(zhero.JobNotFound):
             chat.send_sync("unknown", 1)
 
@@ -211,6 +211,7 @@ def test_message_for_a_job_across_a_partition_stays_and_holds_up_no_other(outbox
         assert node.result_sync(near, timeout=30) == [False]
         until_sync(lambda: column(engine, "job") == ["elsewhere"] and all(column(engine, "error")))
         assert "network partition" in column(engine, "error")[0]
+        assert "send it again" not in column(engine, "error")[0]  # The outbox does that.
 
         job = collect.options(id="elsewhere").enqueue_sync()
         chat.send_sync(job.id, 0)

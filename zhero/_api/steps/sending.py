@@ -42,17 +42,22 @@ class Sending(NamedTuple):
         return Letter(kind, identity, self.name, self.key, self.value, self.text, token >> 65)
 
 
-async def deliver(channel: Channel, sending: Sending, wait_s: float = RELAY_WAIT_S) -> bool:
-    """Store a message like `Message.send`. `wait_s` limits the wait for a receiver that may be in an outbox."""
+async def deliver(channel: Channel, sending: Sending) -> bool:
+    """Store a message like `Message.send`."""
     from ..queries.outboxed_jobs import await_relay  # A module that only defines tasks does not load the queries.
 
     if sending.text is not None:
-        receiver = await await_relay(
-            partial(_with_receiver, partial(_look_up, channel)), channel, sending.job_id, wait_s
-        )
+        receiver = await await_relay(partial(_with_receiver, partial(_look_up, channel)), channel, sending.job_id)
         sending = _as_expected(receiver, sending, sending.text)
+    return await _explaining_doubt(sending, store_message(channel, sending, RELAY_WAIT_S))
+
+
+async def store_message(channel: Channel, sending: Sending, wait_s: float) -> bool:
+    """Store a message with an encoded value. `wait_s` limits the wait for a receiver that may be in an outbox."""
+    from ..queries.outboxed_jobs import await_relay
+
     send = partial(_with_receiver, partial(_store, channel, sending.letter()))
-    return await _explaining_doubt(sending, await_relay(send, channel, sending.job_id, wait_s))
+    return await await_relay(send, channel, sending.job_id, wait_s)
 
 
 async def deliver_or_start(hub: HubBase, sending: Sending, prepared: Prepared) -> bool:

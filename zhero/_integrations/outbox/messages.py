@@ -13,7 +13,7 @@ from typing import Any
 
 from zhero._api.queries.outboxed_jobs import is_finished
 from zhero._api.steps.messages import Message
-from zhero._api.steps.sending import Sending, deliver
+from zhero._api.steps.sending import Sending, store_message
 from zhero._api.tasks.running_nodes import any_hub
 from zhero._api.tasks.template import HubBase
 from zhero._model.codec.encodings import WireInvalid
@@ -26,7 +26,7 @@ from zhero._system.concurrency.blocking import result_of, running_loop
 from zhero._system.diagnostics.logger import LOG
 from zhero._system.errors import JobNotFound, JobOutOfReach, NotAccepted, ParamsInvalid, QueueFull, TaskInvalid
 
-from .table import Row
+from .table import Row, as_ascii
 
 MESSAGE_MAGIC = b"zhero-outbox-message-1\n"
 _CHECKSUM_BYTES = 8
@@ -101,7 +101,7 @@ class Delivery:
         """Deliver or drop a message, or raise `JobOutOfReach` if a host that is not in the cluster may have its job."""
         channel = self._channel
         try:
-            await deliver(channel, sending, RELAY_WAIT_S - age_s)
+            await store_message(channel, sending, RELAY_WAIT_S - age_s)
         except JobNotFound:
             if self._silent_seeds is None:
                 self._silent_seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
@@ -116,7 +116,8 @@ class Delivery:
 
 
 def _log_drop(sending: Sending) -> None:
-    LOG.warning("! message dropped name=%s id=%s: the job has finished or never existed", sending.name, sending.job_id)
+    job_id = as_ascii(sending.job_id)
+    LOG.warning("! message dropped name=%s id=%s: the job has finished or never existed", sending.name, job_id)
 
 
 _last_sends: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Task[None]] = weakref.WeakKeyDictionary()
@@ -131,7 +132,7 @@ def send_without_table(channel: Channel, sending: Sending) -> None:
             await asyncio.wait([previous])
         await result_of(channel.ask_soon(GetStatus()))  # The transaction's jobs have taken this way too.
         try:
-            await deliver(channel, sending, 0)
+            await store_message(channel, sending, 0)
         except JobNotFound:
             _log_drop(sending)
 

@@ -77,7 +77,7 @@ def test_doubt_lasts_until_the_last_seed_has_answered() -> None:
     assert answers(start(cluster, "c", "a", "b"), a, b) == DENIAL
 
 
-def test_silent_seed_raises_no_doubt_in_a_cluster_that_has_heard_from_all() -> None:
+def test_silent_seed_raises_no_doubt_in_a_cluster_whose_seeds_have_all_answered() -> None:
     cluster = Cluster(WITH_JOIN)
     a = start(cluster, "a", "b")
     stop(cluster, start(cluster, "b", "a"))
