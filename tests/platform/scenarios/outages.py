@@ -3,6 +3,7 @@
 import time
 from functools import partial
 
+from ..findings import Known
 from .known import state_is_lost
 from .scenario import launch_stores, manifest, scenario, stateful, web
 
@@ -61,7 +62,13 @@ def stores_crash(cluster):
     time.sleep(5)
 
 
-@outage("restore", manifest(2))
+NO_RESULTS = tuple(
+    Known(kind, "a chat has finished before the export, which has no results", "read_chat .*JobNotFound")
+    for kind in ("dead-letter", "alarm")
+)
+
+
+@outage("restore", manifest(2), known=NO_RESULTS)
 def restore(cluster):
     """The web pods stop, the stores are exported and then lost with their volumes, and new stores import the file."""
     file = str(cluster.folder / "jobs.jsonl")
