@@ -98,7 +98,7 @@ LINES: dict[str, LineMutation] = {
         "P3", "_core.dispatch.remains", "entry.at_ms) if is_final else []", "entry.at_ms)", "mail"
     ),
     "mail: a parent waits for ever for a child of a lost shard": LineMutation(
-        "P6", "_core.membership.losses", "abs(wall_ms - loss.at_ms) < LOSS_TTL_MS", "True", "lost children"
+        "P6", "_core.membership.losses", "abs(wall_ms - at_ms) < LOSS_TTL_MS", "True", "lost children"
     ),
     # --- the order of the queue ---
     "the two shards take turns within one task": LineMutation(
