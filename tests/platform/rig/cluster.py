@@ -12,6 +12,7 @@ import time
 from tests.support.run_log import RUN_LOG, EventReader, append_events
 from tests.support.supervisor import ROOT
 
+from .cpu_load import starved_s
 from .instance import Instance
 from .servers import PROGRAMS
 from .waiting import Aborted, holds_within, wait_for
@@ -66,6 +67,10 @@ class Cluster:
         """Return how many workers of the live instances are members. A scenario with places has only one host."""
         workers_count = sum(instance.workers for instance in self.live())
         return min(workers_count, int(self._env.get("ZHERO_NODES_PER_HOST", workers_count)))
+
+    def starved_s(self):
+        """Return how long each server process has waited for a core. One that still starts gets no requests."""
+        return starved_s(pid for instance in self.instances if instance.routable for pid in instance.server_pids())
 
     def is_ready(self, instance):
         """Probe the instance, and add it to the load balancer once all its workers are up and it replies."""

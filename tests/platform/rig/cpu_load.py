@@ -27,10 +27,13 @@ def _benchmark_ms(second):
     return 1000 * (time.thread_time() - started_s)
 
 
-def runnable_per_core():
-    """Return how many threads per core run or wait for a core at this moment, without counting the caller."""
-    runnable_count = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0])
-    return (runnable_count - 1) / os.cpu_count()
+def starved_s(pids):
+    """Return how long the main thread of each process has waited for a core in total, by process id."""
+    totals_s = {}
+    for pid in pids:
+        with contextlib.suppress(OSError):  # The process may have exited.
+            totals_s[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
+    return totals_s
 
 
 @contextlib.contextmanager

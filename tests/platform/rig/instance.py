@@ -66,10 +66,14 @@ class Instance:
         found = self._process.pids()
         return found[1:] if self.placement.wrapper else found
 
+    def server_pids(self):
+        """Return the ids of the server and its workers, without their child processes."""
+        return self.pids()[: 1 + self.workers]
+
     def cpu_s(self):
         """Return the CPU time that the server and its workers have used."""
         ticks = 0
-        for pid in self.pids()[: 1 + self.workers]:
+        for pid in self.server_pids():
             with contextlib.suppress(OSError):
                 ticks += sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
         return ticks / os.sysconf("SC_CLK_TCK")

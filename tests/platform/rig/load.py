@@ -1,33 +1,11 @@
-"""The users of the application. They send each kind of request at the interval that the application names.
-
-All instances share one machine, and a deploy can need more CPU time than it has. At a fixed rate, the owner's backlog
-would then grow until requests time out, so the verdict would depend on the speed of the machine. Intervals therefore
-grow when a thread gets too little done, because the cores are slow or shared among many threads. They do not depend on
-the replies, so a stalled cluster still gets the full rate.
-"""
+"""The users of the application. They send each kind of request at the interval that the application names."""
 
 import itertools
-import math
 import threading
 import time
 
-from .cpu_load import benchmark_ms, runnable_per_core
+from .pace import STEP_S, Pace
 from .waiting import wait_for
-
-FULL_RATE_BENCHMARK_MS = 5
-"""The load has its full rate while a thread's share of a core would run the benchmark in this time.
-
-At twice the time, the load has half its rate. With a limit of about 12 ms, the owner falls behind in `rolling`.
-"""
-STEP_S = 0.25
-"""The part of an interval for which one sample of the run queue applies."""
-
-
-def stretched_steps(interval_s):
-    """Yield the times to wait for one interval. Each part is stretched by the machine's overload at its start."""
-    count = math.ceil(interval_s / STEP_S)
-    for _ in range(count):
-        yield interval_s / count * max(1, benchmark_ms() * runnable_per_core() / FULL_RATE_BENCHMARK_MS)
 
 
 class Load:
@@ -37,10 +15,12 @@ class Load:
         self._ended = threading.Event()
         self._repeated = set()
         self._threads = []
+        self._pace = Pace(cluster.starved_s)
 
     def begin(self):
         traffic = wait_for("the list of requests", lambda: self._cluster.ask("traffic"))
         self._cluster.record("begin")
+        self._spawn(self._measure_pace)
         for index, (name, every_s) in enumerate(traffic.items(), 1):
             if name not in self._without:
                 keys = itertools.count(index * 10_000)
@@ -74,11 +54,15 @@ class Load:
         thread.start()
         self._threads.append(thread)
 
+    def _measure_pace(self):
+        while not self._ended.wait(STEP_S):
+            self._pace.measure()
+
     def _repeat(self, name, every_s, keys):
         # Each request has its own thread, so that one that hangs at a lost pod does not hold up the others.
         while True:
             self._spawn(self._send, name, next(keys))
-            if any(map(self._ended.wait, stretched_steps(every_s))):
+            if any(map(self._ended.wait, self._pace.steps(every_s))):
                 return
 
     def _send(self, name, argument, after_s=0.0, avoid=None):
