@@ -31,7 +31,7 @@ POLL_S = 0.02
 
 
 class Process:
-    """A running program in a session of its own. As a context manager, it is killed on exit.
+    """A running program, by default in a session of its own. As a context manager, it is killed on exit.
 
     Args:
         name: A name that no other process of the trial has.
@@ -45,7 +45,7 @@ class Process:
         self._log = log
         with log.open("ab") as file:
             options = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file, "cwd": ROOT, **options}
-            self.popen: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, **options)
+            self.popen: subprocess.Popen[Any] = subprocess.Popen(command, **{"start_new_session": True, **options})
 
     def __enter__(self) -> Self:
         return self

@@ -38,9 +38,8 @@ def starved_s(pids):
 
 @contextlib.contextmanager
 def cpu_load():
-    # Linux can share the CPU between sessions first, so each loop gets its own, as each instance does.
     command = [sys.executable, "-c", SPIN, str(os.getpid())]
-    processes = [subprocess.Popen(command, start_new_session=True) for _ in os.sched_getaffinity(0)]
+    processes = [subprocess.Popen(command) for _ in os.sched_getaffinity(0)]
     try:
         yield
     finally:

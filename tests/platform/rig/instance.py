@@ -55,7 +55,10 @@ class Instance:
 
     def start(self, command, env, output):
         command = [*self.placement.wrapper, *command]
-        self._process = Process(self.name, command, output, cwd=self.placement.folder, env=env)
+        # Linux can share the cores between sessions first. An owner would then get far less than other threads while
+        # the child processes of its instance start.
+        in_this_session = {"start_new_session": False, "process_group": 0}
+        self._process = Process(self.name, command, output, cwd=self.placement.folder, env=env, **in_this_session)
 
     @property
     def exit_code(self):
