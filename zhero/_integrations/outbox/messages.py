@@ -100,19 +100,25 @@ class Delivery:
     async def _deliver_or_keep(self, sending: Sending, age_s: float) -> None:
         """Deliver or drop a message, or raise `JobOutOfReach` if a host that is not in the cluster may have its job."""
         channel = self._channel
+        if await self._store_if_job_exists(sending, age_s):
+            return
+        if self._silent_seeds is None:
+            self._silent_seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
+            if await self._store_if_job_exists(sending, age_s):  # A host may have joined since the first lookup.
+                return
+        if self._silent_seeds and 1000 * age_s < LOSS_TTL_MS and not await is_finished(channel, sending.job_id):
+            raise JobOutOfReach(
+                f"no member has job {sending.job_id!r}, but {self._silent_seeds[0]} does not reply and may have it; "
+                "start that host, or remove it from `join`"
+            )
+        _log_drop(sending)
+
+    async def _store_if_job_exists(self, sending: Sending, age_s: float) -> bool:
         try:
-            await store_message(channel, sending, RELAY_WAIT_S - age_s)
+            await store_message(self._channel, sending, RELAY_WAIT_S - age_s)
         except JobNotFound:
-            if self._silent_seeds is None:
-                self._silent_seeds = (await channel.request(GetStatus(), ClusterStatus)).silent_seeds
-                await self._deliver_or_keep(sending, age_s)  # A host may have joined since the lookup.
-            elif self._silent_seeds and 1000 * age_s < LOSS_TTL_MS and not await is_finished(channel, sending.job_id):
-                raise JobOutOfReach(
-                    f"no member has job {sending.job_id!r}, but {self._silent_seeds[0]} does not reply and may have "
-                    "it; start that host, or remove it from `join`"
-                ) from None
-            else:
-                _log_drop(sending)
+            return False
+        return True
 
 
 def _log_drop(sending: Sending) -> None:
