@@ -43,9 +43,10 @@ class Process:
         self.name = name
         self.is_suspended = False
         self._log = log
+        options.setdefault("start_new_session", True)
         with log.open("ab") as file:
             options = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file, "cwd": ROOT, **options}
-            self.popen: subprocess.Popen[Any] = subprocess.Popen(command, **{"start_new_session": True, **options})
+            self.popen: subprocess.Popen[Any] = subprocess.Popen(command, **options)
 
     def __enter__(self) -> Self:
         return self

@@ -69,7 +69,7 @@ class Cluster:
         return min(workers_count, int(self._env.get("ZHERO_NODES_PER_HOST", workers_count)))
 
     def starved_s(self):
-        """Return how long each server process has waited for a core. One that still starts gets no requests."""
+        """Return how long each server process of the ready instances has waited for a core, by process id."""
         return starved_s(pid for instance in self.instances if instance.routable for pid in instance.server_pids())
 
     def is_ready(self, instance):
